@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::Command;
 
-/// All that goes into the program. `redynamo help` shows the runbooks.
+/// The paths that the program is built from. It embeds the runbooks for `redynamo help`.
 const SOURCES: [&str; 6] = [
     ".cargo",
     "Cargo.lock",
@@ -30,7 +30,7 @@ fn main() {
     );
 }
 
-/// Has this script run again when a path changes. Cargo would take a missing path for changed in every build.
+/// Makes Cargo rerun this script when `path` changes. Skips a missing path, which Cargo would treat as changed in every build.
 fn watch(path: &str) {
     if Path::new(path).exists() {
         println!("cargo::rerun-if-changed={path}");
@@ -57,12 +57,12 @@ fn from_git() -> Option<String> {
     if git(&["status", "--porcelain", "--"], &SOURCES)?.is_empty() {
         return Some(commit.to_owned());
     }
-    // Committing the changes touches none of the sources, but it does touch this log.
+    // Committing touches no source file, so watch the reflog to drop the `-dirty` suffix after a commit.
     watch(&git(&["rev-parse", "--git-path", "logs/HEAD"], &[])?);
     Some(format!("{commit}-dirty"))
 }
 
-/// What git prints, if it is there and succeeds.
+/// Runs git and returns its output, or `None` if git is missing or fails.
 fn git(words: &[&str], paths: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     git.arg("--no-optional-locks").args(words).args(paths);

@@ -1,14 +1,14 @@
-//! What one operation on a collection costs, from ten elements to ten million; what it takes to delete the largest, and to
-//! read a large one whole, from the node that coordinates it and through another one.
+//! Measures operations on collections of ten to ten million elements, the deletion of the largest, and a full read of a large set
+//! through its coordinator and through another node.
 //!
 //! ```text
 //! cargo bench --bench collections -- [--most 10000000] [--only SADD,ZADD] [--read 1000000]
 //! ```
 //!
-//! A node of its own on loopback, one connection, sixteen requests at a time; of many such rounds the middle one, in
-//! microseconds a request. Small collections are many, so that they stay small. Where others use the machine as well, read
-//! the last column: between the rounds on the largest are rounds on the smallest, and it is what the one costs by the other.
-//! `REDYNAMO=path` measures another binary.
+//! Uses one node on loopback, one connection and pipelines of 16 requests, and reports the median round in microseconds per
+//! request. Writes are spread over many small collections, so that these stay small. On a shared machine, use the last column:
+//! the cost ratio of the largest to the smallest collection, measured in alternating rounds. `REDYNAMO=path` selects another
+//! binary.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
@@ -27,22 +27,22 @@ mod wire;
 use place::coordinator;
 use wire::{Value, Wire, request};
 
-/// Requests of a round.
+/// Pipelined requests per round.
 const ROUND: usize = 16;
-/// Rounds of a measurement.
+/// Rounds per measurement.
 const ROUNDS: usize = 200;
-/// Elements of one request that fills a collection, and such requests at a time.
+/// While filling a collection: elements per request, and requests per pipeline.
 const FILL: u64 = 500;
 const FILLS: u64 = 20;
 
-/// A kind of collection: how it is filled, and what is measured on it.
+/// A collection type, with the requests that fill it and the operations to measure.
 struct Kind {
     key: &'static str,
     fill: fn(&str, std::ops::Range<u64>) -> Vec<Vec<u8>>,
     measured: &'static [Measured],
 }
 
-/// An operation: its name, and its request for a key and the number of an element.
+/// An operation's name, and a function that builds its request from a key and an element number.
 type Measured = (&'static str, fn(&str, u64) -> Vec<u8>);
 
 const KINDS: &[Kind] = &[
@@ -79,7 +79,7 @@ const KINDS: &[Kind] = &[
             }),
             ("ZSCORE", |key, n| request(&["ZSCORE", key, &member(n)])),
             ("ZRANK", |key, n| request(&["ZRANK", key, &member(n)])),
-            // Ten from anywhere in the lower half.
+            // Reads ten elements at a pseudo-random rank.
             ("ZRANGE", |key, n| {
                 request(&[
                     "ZRANGE",
@@ -97,7 +97,7 @@ const KINDS: &[Kind] = &[
             ("RPUSH", |key, n| request(&["RPUSH", key, &member(n)])),
             ("LPUSH", |key, n| request(&["LPUSH", key, &member(n)])),
             ("LPOP", |key, _| request(&["LPOP", key])),
-            // From anywhere in the lower half.
+            // Reads the element at a pseudo-random index.
             ("LINDEX", |key, n| {
                 request(&["LINDEX", key, &(n / 2).to_string()])
             }),
@@ -120,7 +120,7 @@ fn member(n: u64) -> String {
     format!("member:{n}")
 }
 
-/// A number anywhere below 2^32, another for each `n`.
+/// Hashes `n` to a number below 2^32.
 fn scattered(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32
 }
@@ -179,7 +179,7 @@ impl Node {
         }
     }
 
-    /// Most memory that it has had so far, in MiB.
+    /// Returns the peak resident memory of the process, in MiB.
     fn peak(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()))
             .unwrap_or_default();
@@ -292,20 +292,20 @@ fn main() {
     }
 }
 
-/// Collections of so many elements each.
+/// A group of collections with `size` elements each.
 struct Sized {
     keys: Vec<String>,
     size: u64,
 }
 
-/// Collections of `size` elements, enough of them that measuring does not make them much larger.
+/// Creates enough collections of `size` elements that the measured writes do not enlarge them much.
 fn keys_of(wire: &mut Wire, kind: &Kind, size: u64) -> Vec<String> {
     let count = ((ROUND * ROUNDS * 2) as u64).div_ceil(size);
     let keys: Vec<String> = (0..count)
         .map(|at| format!("{}:{}", kind.key, if count == 1 { 0 } else { size + at }))
         .collect();
     for key in &keys {
-        // The largest goes on growing.
+        // Large sizes reuse one key, which already holds a tenth of the elements.
         let from = if wire.call(&["EXISTS", key]).int() == 1 {
             size / 10
         } else {
@@ -334,7 +334,7 @@ fn fill(wire: &mut Wire, kind: &Kind, key: &str, range: std::ops::Range<u64>) {
     }
 }
 
-/// Microseconds for a request, on each of two.
+/// Returns the median microseconds per request for two groups of collections, measured alternately.
 fn measure(wire: &mut Wire, both: [&Sized; 2], call: fn(&str, u64) -> Vec<u8>) -> [f64; 2] {
     let mut rounds = [Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
@@ -355,7 +355,7 @@ fn time_round(
     call: fn(&str, u64) -> Vec<u8>,
 ) -> Duration {
     let number = |at: usize| (round * ROUND + at) as u64;
-    // Half of the elements are there already.
+    // Half of the requests name an existing element.
     let element = |n: u64| {
         if n.is_multiple_of(2) {
             scattered(n) % size
@@ -420,7 +420,7 @@ fn read_through_both(size: u64) {
     }
 }
 
-/// Reads the set from a connection that only counts bytes.
+/// Times `SMEMBERS` without parsing the reply.
 fn read_whole(node: &Node, size: u64) -> String {
     let began = Instant::now();
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
@@ -429,7 +429,7 @@ fn read_whole(node: &Node, size: u64) -> String {
     let mut bytes = 0;
     let mut first = None;
     let mut lines = 0;
-    // A line for the whole, and two for each member.
+    // The reply has one line for the array header and two per member.
     while lines < 1 + 2 * size {
         let read = stream.read(&mut buffer).unwrap();
         assert!(read > 0, "the connection ended after {lines} lines");

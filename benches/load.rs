@@ -1,14 +1,14 @@
-//! The load of `benches/compare.sh --nodes 3`. redis-benchmark can neither follow each write with a `WAIT` nor spread its
-//! connections over several nodes, and takes half a core that the nodes need.
+//! The load generator of `benches/compare.sh --nodes 3`. redis-benchmark can neither follow each write with `WAIT` nor spread
+//! connections over several nodes, and it uses half a core that the nodes need.
 //!
 //! ```text
 //! cargo bench --bench load -- --ports 6379,6380 [--test set|get|fill] [--requests 300000] [--pipeline 1] [--clients 50]
 //!                             [--keys 1000000] [--bytes 100] [--wait] [--cluster]
 //! ```
 //!
-//! `fill` sets every key once. With `--wait` each `SET` is followed by `WAIT 1 0`. With `--cluster` a connection uses only
-//! keys of its node's slots, as a cluster client does. Prints requests a second, then p50, p99 and p99.9 in ms, of whole
-//! pipelines. An error reply ends it.
+//! `fill` sets every key once. With `--wait`, `WAIT 1 0` follows each `SET`. With `--cluster`, a connection uses only keys in its
+//! node's slots, like a cluster client. Prints requests per second, then the p50, p99 and p99.9 pipeline latency in ms. An error
+//! reply aborts the run.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
@@ -119,7 +119,7 @@ fn port_of_each_slot(port: u16) -> Vec<u16> {
     ports
 }
 
-/// As redis-benchmark names them.
+/// Formats a key name as redis-benchmark does.
 fn key(mut number: u32) -> [u8; 16] {
     let mut key = *b"key:000000000000";
     for digit in key[4..].iter_mut().rev() {
@@ -185,7 +185,7 @@ impl Load {
         rng.pick(&target.keys).copied()
     }
 
-    /// Appends the request for a key; answers how many replies it brings.
+    /// Appends the request for a key to `out`, and returns the number of replies to expect.
     fn put(&self, number: u32, out: &mut Vec<u8>) -> usize {
         let writes = self.test != Test::Get;
         let name: &[u8] = if writes {
@@ -202,7 +202,7 @@ impl Load {
     }
 }
 
-/// The length of the first reply, if it is whole.
+/// Returns the length of the first reply, or `None` if it is incomplete.
 fn reply_length(input: &[u8]) -> Option<usize> {
     let line = memchr::memchr(b'\n', input)? + 1;
     let text = || std::str::from_utf8(&input[1..line - 2]).unwrap();

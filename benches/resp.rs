@@ -1,4 +1,5 @@
-//! What decoding a request and encoding a reply cost, with redis-protocol as the peer. Run by `cargo bench --bench resp`.
+//! Compares the cost of decoding requests and encoding replies with the redis-protocol crate. Run with `cargo bench --bench
+//! resp`.
 
 use bytes::{Bytes, BytesMut};
 use divan::{Bencher, black_box};
@@ -22,7 +23,7 @@ fn set() -> Vec<u8> {
     .concat()
 }
 
-/// Decodes `requests` of `wire` as a connection does: the bytes are read into one buffer that is used again.
+/// Decodes the requests in `wire` through one reused buffer, as a connection does.
 fn decode(bencher: Bencher, wire: &[u8], requests: usize) {
     let mut decoder = Decoder::new(Limits::default());
     let mut buffer = BytesMut::with_capacity(16 * 1024);

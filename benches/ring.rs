@@ -1,6 +1,6 @@
-//! How evenly data is spread, and what moves when the cluster changes: the paper's three strategies of partitioning (§6.2,
-//! figure 8) beside this project's planner. Efficiency is the mean load by the highest; what each node must know grows with
-//! the number of tokens or partitions. Run by `cargo bench --bench ring`.
+//! Compares the layout planner with the three partitioning strategies of the Dynamo paper (§6.2, figure 8), and measures how much
+//! data moves when membership changes. Efficiency is mean load divided by maximum load. Metadata per node grows with the number
+//! of tokens or partitions. Run with `cargo bench --bench ring`.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use redynamo::ring::{Layout, LayoutMember, Partitions, plan};
 
 const NODES: usize = 30;
 const REPLICAS: usize = 3;
-/// Rings that an efficiency is the mean of.
+/// Efficiency is averaged over this many random rings.
 const RINGS: u64 = 20;
 
 fn main() {
@@ -54,7 +54,7 @@ fn some_tokens(rng: &mut Rng, each: usize) -> Vec<(f64, usize)> {
     tokens
 }
 
-/// The first N nodes from a token on.
+/// Returns the first N distinct nodes on the ring, starting at token `from`.
 fn owners(tokens: &[(f64, usize)], from: usize) -> BTreeSet<usize> {
     let mut owners = BTreeSet::new();
     for step in 0..tokens.len() {
@@ -70,7 +70,7 @@ fn efficiency(loads: &[f64]) -> f64 {
     loads.iter().sum::<f64>() / loads.len() as f64 / loads.iter().copied().fold(0.0, f64::max)
 }
 
-/// Strategy 1: what lies between two tokens belongs to the nodes from the later one on.
+/// Strategy 1: the range between two adjacent tokens belongs to the next N nodes on the ring.
 fn cut_by_tokens(tokens: &[(f64, usize)]) -> f64 {
     let mut loads = vec![0.0; NODES];
     for (at, (end, _)) in tokens.iter().enumerate() {
@@ -86,7 +86,7 @@ fn cut_by_tokens(tokens: &[(f64, usize)]) -> f64 {
     efficiency(&loads)
 }
 
-/// Strategy 2: equal parts, each with the nodes from its end on.
+/// Strategy 2: equal-sized partitions, each owned by the next N nodes on the ring.
 fn equal_parts(tokens: &[(f64, usize)], parts: usize) -> f64 {
     let mut loads = vec![0.0; NODES];
     for part in 0..parts {
@@ -99,7 +99,7 @@ fn equal_parts(tokens: &[(f64, usize)], parts: usize) -> f64 {
     efficiency(&loads)
 }
 
-/// Strategy 3: equal parts, dealt to the nodes in equal numbers; each part belongs to its node and to those after it.
+/// Strategy 3: equal-sized partitions, assigned evenly to nodes and replicated on their ring successors.
 fn dealt_parts(rng: &mut Rng, parts: usize) -> f64 {
     let mut dealt: Vec<usize> = (0..parts).map(|part| part % NODES).collect();
     rng.shuffle(&mut dealt);
@@ -127,7 +127,7 @@ fn cut(parts: u16) -> Partitions {
     Partitions::new(parts).expect("a power of two")
 }
 
-/// The planner of this project.
+/// Returns the load-balancing efficiency of redynamo's layout planner.
 fn planned(parts: u16) -> f64 {
     let layout = plan(&even(NODES), cut(parts), REPLICAS as u8, None);
     let loads: Vec<f64> = layout
@@ -153,7 +153,7 @@ fn grow() {
     }
 }
 
-/// A hundred nodes of mixed weights in five zones: planned anew, and when one more comes.
+/// Times the planner for 100 nodes of mixed weights in five zones: from scratch, and after adding a node.
 fn large() {
     let mut rng = Rng::new(7);
     let mut member = |id: u64| LayoutMember {

@@ -1,4 +1,4 @@
-//! What a row costs in the store and what a commit costs in company.
+//! Measures row reads, row writes and group commit in the storage engine.
 //!
 //! Keys of 30 bytes, values of 130: a string's head row. The store is on disk in the system's temporary directory and
 //! holds a million rows before anything is measured.
@@ -92,7 +92,7 @@ fn fifty_tasks_submit_and_wait(bencher: Bencher, policy: SyncPolicy) {
     group_commit(bencher, million(), policy);
 }
 
-/// Group commit without a disk: what queue, tickets and wake-ups cost.
+/// Measures the queueing and wake-up overhead of group commit, using an in-memory store.
 #[divan::bench(sample_count = 10)]
 fn fifty_tasks_submit_and_wait_in_memory(bencher: Bencher) {
     group_commit(bencher, Arc::new(MemoryStore::new()), SyncPolicy::Always);
@@ -135,7 +135,7 @@ async fn submit_and_wait(committer: Committer, task: u64) {
     }
 }
 
-/// One store for all benchmarks of a run.
+/// Returns a store with a million rows, shared by all benchmarks.
 fn million() -> Arc<dyn Store> {
     static STORE: OnceLock<(Arc<DiskStore>, tempfile::TempDir)> = OnceLock::new();
     let (store, _) = STORE.get_or_init(|| {

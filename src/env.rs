@@ -1,10 +1,10 @@
-//! The node's gateway to the world: wall time, chance, tasks and peers. Nothing else reaches out.
+//! The node's only interface to time, randomness, tasks and peers.
 //!
-//! There are two: one of sockets and threads (runtime) and one of a seed (sim). Waiting is done with the runtime's own
-//! timers, which a simulation pauses and moves on by itself.
+//! `runtime` implements it with sockets and threads, and `sim` deterministically from a seed. Sleeping uses Tokio's timers, which
+//! a simulation pauses and advances.
 //!
-//! `Env` and `Store` are trait objects: the call costs nanoseconds before a message or a disk access, and spares all
-//! other types a parameter.
+//! `Env` and `Store` are trait objects. Dynamic dispatch is negligible next to network or disk access, and avoids a generic
+//! parameter on all other types.
 
 use std::sync::Arc;
 
@@ -17,37 +17,35 @@ use crate::peer::{Request, Response};
 /// Why a request to a peer has no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// It never left: the peer has not done it.
+    /// The request was never sent, so the peer has not executed it.
     #[error("not sent")]
     NotSent,
-    /// It may have arrived: the peer may have done it, or may yet.
+    /// The outcome is unknown: the peer may have executed the request, or may still do so.
     #[error("no answer")]
     NoAnswer,
 }
 
-/// The world of one node.
+/// A node's access to time, randomness, tasks and the network.
 pub trait Env: Send + Sync + 'static {
     /// Wall time in milliseconds since the Unix epoch. It may jump.
     fn now_ms(&self) -> u64;
 
-    /// Milliseconds on a clock that is never set and does not stand still while the machine sleeps.
+    /// Returns milliseconds on a monotonic clock that keeps running while the machine is suspended.
     fn uptime_ms(&self) -> u64;
 
-    /// A random number.
     fn random(&self) -> u64;
 
-    /// Lets work go on by itself. It ends with the node.
+    /// Spawns a background task, which ends when the node does.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
     /// Runs work that blocks on the disk or takes long, off the threads that serve sockets; resolves when it is done.
     fn block(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Called by work that has kept a thread for long already, and will go on: whatever else that thread had to do is done by
-    /// others from now on.
+    /// Moves the current thread's other tasks to another thread. Long-running work calls this to avoid starving them.
     fn step_aside(&self);
 
-    /// Asks a peer. The request leaves, in the order of calls, before this returns; dropping the answer drops nothing
-    /// else. Never waits for ever: a link that is lost is an error; how long to wait otherwise is the caller's.
+    /// Sends a request to a peer. Requests are queued in call order before this returns, and dropping the future does not cancel
+    /// them. A lost link yields an error; other timeouts are up to the caller.
     fn call(
         &self,
         to: NodeId,
@@ -62,7 +60,7 @@ impl dyn Env {
     }
 }
 
-/// Runs blocking work through `env` and brings back what it made; none if the node ended meanwhile.
+/// Runs blocking work through `env` and returns its result, or `None` if the node stopped first.
 pub async fn blocking<T: Send + 'static>(
     env: &dyn Env,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,37 +1,34 @@
 //! redynamo: Amazon's Dynamo (SOSP 2007), rebuilt as a drop-in Redis.
 //!
-//! This page is the tour: the rooms in the order in which a request passes through them. `docs/architecture.md` is the
-//! map, `docs/causality.md` the specification; `tests/tidy` holds the order in which rooms may know of each other.
+//! This page introduces the modules in the order in which a request passes through them. `docs/architecture.md` describes the
+//! design, `docs/causality.md` is the specification, and `tests/tidy` enforces the layering.
 //!
 //! # A request
 //!
-//! A client's bytes arrive in [`server`]: a connection decodes them with [`resp`], finds the
-//! command in the tables of [`commands`], and hands what concerns keys to the coordinator in
-//! [`replication`]. That asks [`ring`] which partition the key lies in and [`cluster`]'s view which
-//! node coordinates it. Elsewhere: the command is forwarded over [`peer`] messages, as it came.
-//! Here: [`replica`] locks the key's region and opens a draft from [`model`]; the command, a pure
-//! function, reads and changes it; what changed passes the apply path (rows, clock, Merkle tree,
-//! counts) on its way to the committer in [`storage`], and is sent to the other owners. The reply
-//! leaves when W of them have it.
+//! A connection in [`server`] decodes a request with [`resp`], looks up the command in [`commands`], and passes commands on keys
+//! to the coordinator in [`replication`]. The coordinator finds the key's partition in [`ring`], and the node that coordinates it
+//! in [`cluster`]. If that is another node, the command is forwarded in a [`peer`] message. Otherwise [`replica`] opens a draft
+//! (uncommitted changes, see [`model`]), which the command, a pure function, reads and modifies. The changes are committed by
+//! [`storage`] and sent to the other owners. The reply is sent when a quorum of them has the changes.
 //!
-//! # What makes it right
+//! # Correctness
 //!
-//! [`causality`] knows what happened before what: every change has a dot, every replica of a region a clock of dots, and
-//! from those two any two replicas can be made equal, in any order, without losing a concurrent change and without
-//! a tombstone for each row. Everything heals by one mechanism, a sync of two replicas, in [`replication::repair::sync`].
+//! [`causality`] tracks the happened-before relation: every change has a unique version (a dot), and every replica keeps a clock
+//! of the dots that it has seen. With these, any two replicas converge, in any order, without losing a concurrent change and
+//! without per-row tombstones. Anti-entropy between two replicas, in [`replication::repair::sync`], repairs any divergence.
 //!
-//! # What makes it run
+//! # Running a node
 //!
-//! [`node`] assembles a node: what it answers its peers and what it does by itself. It reaches the world (time, chance,
-//! tasks, peers) only through [`env`](mod@env). There are two worlds: [`runtime`], of sockets, threads and signals, and
-//! `sim`, of a seed, in which whole clusters run on one thread and break in every way that the seed says.
+//! [`node`] assembles a node: its handlers of peer requests and its background tasks. It accesses time, randomness, tasks and
+//! peers only through [`env`](mod@env), which has two implementations: [`runtime`] uses sockets, threads and signals, and `sim`
+//! runs whole clusters on one thread with faults chosen by a seed.
 //!
-//! [`tls`] encrypts the connections of the real world. [`rdb`] reads and writes Redis' snapshots.
+//! [`tls`] encrypts connections. [`rdb`] reads and writes Redis' snapshots. [`memory`] enforces `maxmemory`.
 //!
-//! [`config`] declares every setting once, [`metrics`] every metric; [`cli`] reads the command line and runs a local
-//! cluster; [`log`] writes lines as Redis does. [`base`] has what everyone uses.
+//! [`config`] declares every setting and [`metrics`] every metric. [`cli`] parses the command line and runs a local cluster,
+//! [`log`] writes log lines in Redis' format, and [`base`] holds the shared basics.
 
-// Test harnesses that `tests/` includes as well name the crate as it is named there.
+// Lets test harnesses that are also compiled into `tests/` refer to this crate as `redynamo`.
 #[cfg(test)]
 extern crate self as redynamo;
 

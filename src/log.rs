@@ -1,16 +1,14 @@
-//! The log: one line per event in the form of Redis', `pid:M 20 Nov 2026 11:20:00.123 * message`, so that whatever
-//! greps a Redis log greps this one; or a JSON object a line. Times are UTC.
+//! Logging: one line per event, as JSON, logfmt, or in Redis' format (`pid:M 20 Nov 2026 11:20:00.123 * message`) so that
+//! existing log tools work. Times are UTC.
 //!
-//! Redis' four levels are tracing's: debug is TRACE (what happens for each request), verbose is DEBUG, notice is INFO,
-//! warning is WARN and ERROR. Libraries are heard from WARN on only.
+//! Redis' levels map to those of `tracing`: debug is TRACE (per-request events), verbose is DEBUG, notice is INFO, and warning is
+//! WARN and ERROR. Libraries log only at WARN and above.
 //!
-//! What the levels are for. ERROR: this node does not do its work, and will not by itself. WARN:
-//! worth waking an operator, since data or clients are worse off until something is done. INFO:
-//! what one wants to read afterwards. Below: what helps to find a mistake; only there may keys be
-//! named, and values nowhere.
+//! ERROR means that the node is not working and will not recover by itself. WARN means that data or clients are affected until an
+//! operator acts. INFO records notable events. Lower levels are for debugging, and only they may contain keys. Values are never
+//! logged.
 //!
-//! Absent: rotation. The file is opened for each line, so that a line goes where the name points after logrotate moved
-//! the old file away; lines are few.
+//! There is no built-in rotation. Lines are few, so the file is reopened for each, which works with logrotate.
 
 mod quota;
 
@@ -38,9 +36,8 @@ use quota::Quota;
 pub struct LogHandle(reload::Handle<Targets, Registry>);
 
 impl LogHandle {
-    /// Logs from `level` on from now on.
     pub fn set_level(&self, level: LogLevel) {
-        // The only error is that the log is gone: then there is nothing to set.
+        // Fails only if the subscriber has been dropped.
         let _ = self.0.reload(targets(level));
     }
 }
@@ -48,7 +45,7 @@ impl LogHandle {
 /// Starts the log of this process, once. Fails if the log file cannot be opened, or if there is a log already.
 pub fn start(config: &Config) -> io::Result<LogHandle> {
     if let Some(path) = &config.log_file {
-        // The first start makes the data directory, and the log may lie in it.
+        // The log file may be in the data directory, which does not exist before the first start.
         if path.starts_with(&config.dir) {
             fs::create_dir_all(&config.dir)?;
         }
@@ -80,7 +77,7 @@ where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(targets(level));
-    // Errors of writing are not reported: the report would go to a standard error that may be as closed as the output.
+    // Write errors are not reported, since standard error may be closed too.
     let layer = lines::layer()
         .with_writer(Quota::new(output))
         .with_ansi(false)
@@ -109,7 +106,7 @@ fn targets(level: LogLevel) -> Targets {
         .with_target(env!("CARGO_CRATE_NAME"), ours)
 }
 
-/// Standard output, or a file by its name.
+/// The path of the log file, or `None` for standard output.
 struct Output(Option<PathBuf>);
 
 impl MakeWriter<'_> for Output {
@@ -123,7 +120,7 @@ impl MakeWriter<'_> for Output {
     }
 }
 
-/// Where one line goes.
+/// The writer for one log line.
 enum Line {
     Stdout,
     File(File),
@@ -153,7 +150,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// The form of Redis' lines.
+/// Formats events in Redis' log format.
 struct RedisLine;
 
 impl<S, N> FormatEvent<S, N> for RedisLine
@@ -188,7 +185,7 @@ where
     }
 }
 
-/// The form that Valkey calls logfmt.
+/// Formats events in Valkey's logfmt format.
 struct LogfmtLine;
 
 impl<S, N> FormatEvent<S, N> for LogfmtLine
@@ -223,8 +220,8 @@ where
     }
 }
 
-/// The message of an event, and its other fields as ` name=value`. Control characters are escaped: what clients send
-/// must not be able to begin a line of its own.
+/// An event's message, and its other fields as ` name=value`. Control characters are escaped so that client input cannot forge
+/// log lines.
 #[derive(Default)]
 struct Text {
     message: String,
@@ -239,7 +236,7 @@ impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let into = match field.name() {
             "message" => &mut self.message,
-            // Added to each event that comes from the log crate.
+            // Skip the metadata fields of events from the `log` crate.
             name if name.starts_with("log.") => return,
             name => {
                 // Writing to a string cannot fail.
@@ -257,7 +254,7 @@ impl Visit for Text {
     }
 }
 
-/// `20 Nov 2026 11:20:00.123`, UTC, of a time since 1970.
+/// Formats a time since the Unix epoch in UTC, as in `20 Nov 2026 11:20:00.123`.
 fn timestamp(since: Duration) -> String {
     let time = jiff::Timestamp::UNIX_EPOCH
         .checked_add(since)
@@ -271,7 +268,7 @@ mod tests {
     use parking_lot::Mutex;
     use std::sync::Arc;
 
-    /// A log that can be read.
+    /// Captures log output in memory.
     #[derive(Clone, Default)]
     struct Memory(Arc<Mutex<Vec<u8>>>);
 
@@ -304,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_form_of_redis() {
+    fn plain_log_lines_match_the_redis_format() {
         let lines = logged(LogFormat::Plain, LogLevel::Debug, |_| {
             tracing::info!("Ready to accept connections");
             tracing::warn!(peer = "a:1", attempt = 3, "cannot reach");
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_may_be_names_and_values() {
+    fn logfmt_lines_are_name_value_pairs() {
         let lines = logged(LogFormat::Logfmt, LogLevel::Notice, |_| {
             tracing::warn!(attempt = 3, "cannot \"reach\"")
         });
@@ -355,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_does_not_do_what_it_does_in_redis_is_doubted_once_when_it_is_made() {
+    fn config_set_warns_once_about_behaviour_that_differs_from_redis() {
         let settings = crate::config::Sources::default().load().unwrap();
         let lines = logged(LogFormat::Plain, LogLevel::Notice, |_| {
             settings
@@ -390,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_heard_from_warnings_on() {
+    fn library_events_below_warning_level_are_dropped() {
         let lines = logged(LogFormat::Plain, LogLevel::Debug, |_| {
             tracing::info!(target: "fjall", "chatter");
             tracing::warn!(target: "fjall", "trouble");
@@ -400,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_is_logged_can_begin_a_line_of_its_own() {
+    fn control_characters_are_escaped_to_prevent_log_injection() {
         let lines = logged(LogFormat::Plain, LogLevel::Notice, |_| {
             tracing::info!(name = "b\nc", "a\r\n1:M forged \x1b[2J");
         });
@@ -428,10 +425,10 @@ mod tests {
         }
     }
 
-    /// The quota cannot be a filter: `tracing-subscriber` remembers a filter's refusal, and would drop the next line of
-    /// another kind.
+    /// Also checks that a suppressed line does not suppress the next one from another call site, as a `tracing-subscriber` filter
+    /// would.
     #[test]
-    fn a_place_that_says_too_much_is_cut_short_unless_details_were_asked_for() {
+    fn log_call_sites_are_rate_limited_except_at_verbose_levels() {
         let lines = logged(LogFormat::Plain, LogLevel::Verbose, |_| {
             (0..1000).for_each(|n| tracing::warn!("again {n}"));
             (0..1000).for_each(|n| tracing::debug!("detail {n}"));
@@ -445,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_file_that_is_moved_away_is_made_anew() {
+    fn log_file_is_recreated_after_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("log"), dir.path().join("log.1"));
         let output = Output(Some(path.clone()));
@@ -464,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn timestamps_are_formatted_correctly_across_leap_years() {
         let cases = [
             (0, "01 Jan 1970 00:00:00.000"),
             (951_782_399, "28 Feb 2000 23:59:59.000"),

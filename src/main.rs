@@ -1,5 +1,4 @@
-//! The program: reads the command line, starts the log, runs what was asked for, and says with its exit code how it
-//! went.
+//! The entry point: parses the command line, starts logging and runs the requested action.
 
 use std::cell::OnceCell;
 use std::io::{Read, Write, stdin, stdout};
@@ -53,7 +52,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// `said` is what of the configuration came from the standard input.
+/// Runs a node. `said` is the configuration text read from standard input.
 fn serve(settings: Settings, said: &str) -> ExitCode {
     let settings = Arc::new(settings);
     let config = settings.config().clone();

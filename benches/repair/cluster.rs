@@ -1,4 +1,4 @@
-//! Three nodes on loopback, each a process; connections to them; the rows that they hold.
+//! Starts three node processes on loopback, connects to them and loads data.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,15 +17,15 @@ use tokio::time::sleep;
 const PIPELINE: usize = 200;
 /// Connections to each node that load the rows.
 const LOADERS: usize = 4;
-/// How often it is looked whether something holds.
+/// The polling interval while waiting for a condition.
 const LOOK: Duration = Duration::from_millis(500);
-/// What starting, joining and catching up may take.
+/// The time limit for a node to start, join and catch up.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Three nodes, all owners of everything. They are stopped on drop.
+/// Three nodes that each own every partition. They are stopped on drop.
 pub struct Cluster {
     home: tempfile::TempDir,
-    /// Of each node: for clients, for peers, for /metrics.
+    /// The client, peer and admin port of each node.
     pub ports: Vec<[u16; 3]>,
     nodes: Vec<Option<Child>>,
     settings: Vec<String>,
@@ -49,7 +49,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node with what is in its directory.
+    /// Starts a node, keeping any data in its directory.
     pub async fn start_node(&mut self, at: usize) {
         let binary =
             std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
@@ -81,7 +81,7 @@ impl Cluster {
         answers(port).await;
     }
 
-    /// Kills a node, and with `wipe` takes its directory away.
+    /// Kills a node, and deletes its data directory if `wipe` is set.
     pub fn kill(&mut self, at: usize, wipe: bool) {
         end(self.nodes[at].take());
         if wipe {
@@ -89,7 +89,7 @@ impl Cluster {
         }
     }
 
-    /// Stops a node where it is, or lets it go on.
+    /// Suspends a node with SIGSTOP, or resumes it with SIGCONT.
     pub fn pause(&self, at: usize, yes: bool) {
         let id = self.nodes[at].as_ref().unwrap().id().to_string();
         let done = Command::new("kill")
@@ -110,7 +110,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a node sees so many live ones, itself among them.
+    /// Waits until node `at` reports `live` live nodes, including itself.
     pub async fn until_it_sees(&self, at: usize, live: usize) {
         until(async || {
             says(
@@ -122,7 +122,7 @@ impl Cluster {
         .await;
     }
 
-    /// What a node says at /metrics, summed over the labels.
+    /// Returns a node's metric, summed over all labels.
     pub fn metric(&self, at: usize, name: &str) -> f64 {
         page(self.ports[at][2])
             .lines()
@@ -212,7 +212,7 @@ pub fn request(words: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// A reply that is no array: its first line, or the bytes that it says follow.
+/// Reads a non-array reply: the payload of a bulk string, or else the first line.
 pub async fn reply(reading: &mut (impl AsyncBufRead + Unpin)) -> Option<Vec<u8>> {
     let mut line = Vec::new();
     if reading.read_until(b'\n', &mut line).await.ok()? == 0 {
@@ -241,7 +241,8 @@ async fn answers(port: u16) {
     .await;
 }
 
-/// What a node says of itself. Asked for rarely and without what other nodes must be asked for: it takes time from clients.
+/// Returns the fields of `INFO redynamo`. Other sections would query peers; that, or frequent calls, would slow the measured
+/// clients.
 pub async fn info(port: u16) -> BTreeMap<String, String> {
     let Some(mut wire) = Wire::open(port).await else {
         return BTreeMap::new();

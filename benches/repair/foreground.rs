@@ -1,4 +1,4 @@
-//! What a full repair does to clients.
+//! Measures client latency during a full repair of one node.
 
 use std::time::{Duration, Instant};
 
@@ -34,8 +34,8 @@ pub async fn run(options: &Options) {
     }
 }
 
-/// One cluster and several repairs, each followed by the same load without: what else the machine does changes from minute
-/// to minute, and touches both alike.
+/// Runs several repairs under load. Each is followed by the same load without a repair, so that noise on the machine affects both
+/// equally.
 async fn measure(options: &Options, throttle: &str) {
     let mut cluster = Cluster::start(&["--background-throttle", throttle]).await;
     let ports: Vec<u16> = cluster.ports.iter().map(|ports| ports[0]).collect();
@@ -57,7 +57,7 @@ async fn measure(options: &Options, throttle: &str) {
     show_ratio(&with, &without);
 }
 
-/// What clients see while the third node, emptied, pulls everything; and how long that takes.
+/// Wipes the third node, and returns the client latencies during its repair and the repair's duration.
 async fn repair(cluster: &mut Cluster, options: &Options) -> (Seen, Duration) {
     cluster.kill(2, true);
     sleep(Duration::from_secs(4)).await;
@@ -68,12 +68,12 @@ async fn repair(cluster: &mut Cluster, options: &Options) -> (Seen, Duration) {
     until_whole(cluster).await;
     let took = began.elapsed();
     watched.abort();
-    // The others go over to it: that is a part of a repair.
+    // Include the period in which the other nodes switch over to the repaired node.
     sleep(Duration::from_secs(2)).await;
     (load.end().await, took)
 }
 
-/// Until the third node is ready and has been compared with both others in every partition.
+/// Waits until the third node is ready and has synchronized every partition with both peers.
 async fn until_whole(cluster: &Cluster) {
     cluster.until_ready().await;
     until(async || says(&info(cluster.ports[2][0]).await, "sync_never", "0")).await;
@@ -126,7 +126,7 @@ fn show(throttle: &str, what: &str, seen: &Seen, took: Duration) {
     }
 }
 
-/// Of each figure the middle one of all rounds, with the repair as a part of what it is without.
+/// Prints each percentile's median over the rounds with repair, divided by its median over the rounds without.
 fn show_ratio(with: &[Seen], without: &[Seen]) {
     let ratio = |figure: &dyn Fn(&Seen) -> f64| {
         middle(with.iter().map(figure)) / middle(without.iter().map(figure))

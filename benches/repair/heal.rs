@@ -1,8 +1,7 @@
-//! How long three replicas that differ a little need to become equal, and what that moves between them.
+//! Measures the time and network traffic that three slightly diverged replicas need to converge.
 //!
-//! Two sides of a cut are made by stopping processes: while the third node stands still the other two take one half of the
-//! writes, and while those stand still the third takes the other half. All three own everything, so there are no
-//! stand-ins and no hints: it is for sync to find what differs.
+//! Suspended processes simulate a network partition: two nodes accept half of the writes while the third is suspended, and vice
+//! versa. All nodes own all keys, so there are no hints, and anti-entropy must find the differences.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +11,13 @@ use super::Options;
 use super::cluster::{Cluster, fill, key_of};
 use super::wire::{Value, Wire, request};
 
-/// How often it is looked whether all are equal.
+/// The interval between convergence checks.
 const LOOK: Duration = Duration::from_millis(250);
-/// Keys that are asked about in one go.
+/// Keys checked per pipeline.
 const AT_ONCE: usize = 500;
-/// Of the keys that did not diverge, every how-manieth is looked at as well.
+/// One in this many keys that did not diverge is checked too.
 const SAMPLE: usize = 97;
-/// What equality may take before this gives up.
+/// The time limit for convergence.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn run(options: &Options) {
@@ -78,12 +77,12 @@ pub async fn run(options: &Options) {
     );
 }
 
-/// What nodes say that they have done.
+/// Repair metrics, summed over several nodes.
 #[derive(Default)]
 struct Counted {
     /// Bytes sent to other nodes.
     sent: f64,
-    /// Rows made whole.
+    /// Rows repaired.
     repaired: f64,
 }
 
@@ -97,7 +96,7 @@ impl Counted {
     }
 }
 
-/// Half of the keys are written on either side while the other stands still. Answers what had been done before the heal.
+/// Writes half of the keys on each side while the other side is suspended. Returns the metrics before the repair starts.
 async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
     let (one, other) = keys.split_at(keys.len() / 2);
     cluster.pause(2, true);
@@ -109,7 +108,7 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
         &[cluster.ports[0][0], cluster.ports[1][0]],
     )
     .await;
-    // What they tell each other of these is no repair.
+    // Let ordinary replication finish, so that it does not count as repair traffic.
     sleep(Duration::from_secs(2)).await;
     let before = Counted::of(cluster, &[0, 1]);
     [0, 1].iter().for_each(|at| cluster.pause(*at, true));
@@ -128,7 +127,7 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
     }
 }
 
-/// Bytes that move in a second while nothing differs.
+/// Returns the peer traffic of an idle, converged cluster in bytes per second.
 async fn idle_bytes(cluster: &Cluster) -> f64 {
     let sent = || Counted::of(cluster, &[0, 1, 2]).sent;
     let before = sent();
@@ -137,15 +136,14 @@ async fn idle_bytes(cluster: &Cluster) -> f64 {
     (sent() - before) / began.elapsed().as_secs_f64()
 }
 
-/// Bytes that move between nodes when a client asks where one of these keys is.
+/// Returns the bytes of peer traffic that one `DYNAMO.WHERE` causes.
 async fn bytes_of_a_look(cluster: &Cluster, keys: &[u64]) -> f64 {
     let before = Counted::of(cluster, &[0, 1, 2]).sent;
     let (_, looks) = until_equal(cluster, keys).await;
     (Counted::of(cluster, &[0, 1, 2]).sent - before) / looks.max(1) as f64
 }
 
-/// Waits until all three hold the very same versions of every key; answers how long that took, and how many keys were
-/// looked at.
+/// Waits until all replicas hold the same versions of `keys`. Returns the elapsed time and the number of lookups.
 async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
     let began = Instant::now();
     let mut left = keys;
@@ -165,7 +163,7 @@ async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
     }
 }
 
-/// How many of the first keys all three hold equally.
+/// Returns the number of leading keys on which all three replicas agree.
 fn equal_ones(port: u16, keys: &[u64], looks: &mut usize) -> usize {
     let mut wire = Wire::to(port);
     for (turn, some) in keys.chunks(AT_ONCE).enumerate() {
@@ -185,7 +183,7 @@ fn equal_ones(port: u16, keys: &[u64], looks: &mut usize) -> usize {
     keys.len()
 }
 
-/// Whether all owners answered, and hold the same.
+/// Returns whether a `DYNAMO.WHERE` reply shows the same versions on all three owners.
 fn is_equal(place: &Value) -> bool {
     let Value::Many(_) = place else { return false };
     let held: Vec<&Value> = place

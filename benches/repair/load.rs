@@ -1,5 +1,4 @@
-//! A steady load: a request leaves when its time has come, whether or not others have been answered, and its latency
-//! counts from then. Half reads, half writes, to all nodes.
+//! An open-loop load of 50 % reads and 50 % writes on all nodes. Latency is measured from each request's scheduled send time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +15,10 @@ use super::cluster::{Wire, key_of, reply, request};
 
 /// Connections to each node.
 const CONNECTIONS: u64 = 8;
-/// A stall is a time in which some request takes so many times the middle one, and at least so long.
+/// A request counts as a stall if it reaches both this multiple of the median latency and this many milliseconds.
 const STALL: (f64, f64) = (20.0, 100.0);
 
-/// A load under way.
+/// A running load generator.
 pub struct Load {
     stop: Arc<AtomicBool>,
     seen: Arc<Mutex<Seen>>,
@@ -75,7 +74,7 @@ impl Load {
     }
 }
 
-/// Requests at their times on one connection.
+/// Sends requests on one connection at fixed intervals, and records their latencies.
 async fn connection(
     port: u16,
     offset: Duration,
@@ -140,7 +139,7 @@ impl Seen {
         middle(self.seconds.values().map(|micros| of_sorted(micros, 0.99)))
     }
 
-    /// Seconds in which requests stalled, each with the worst of them in milliseconds.
+    /// Returns the seconds in which a request stalled, each with its highest latency in milliseconds.
     pub fn stalls(&self) -> Vec<(u64, f64)> {
         let least = (self.part(0.5) * STALL.0).max(STALL.1);
         let worst = self
@@ -156,7 +155,7 @@ fn of_sorted(micros: &[u64], part: f64) -> f64 {
     micros.get(at).map_or(f64::NAN, |us| *us as f64 / 1e3)
 }
 
-/// The median.
+/// Returns the median, or NaN for no input.
 pub fn middle(figures: impl Iterator<Item = f64>) -> f64 {
     let mut all: Vec<f64> = figures.collect();
     all.sort_unstable_by(f64::total_cmp);

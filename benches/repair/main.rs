@@ -1,18 +1,18 @@
-//! What healing costs, with three real nodes on loopback, N = 3.
+//! Measures the cost of repair with three nodes on loopback and N = 3.
 //!
 //! ```text
 //! cargo bench --bench repair -- [--rows 1000000] [--rate 2000] [--seconds 20] [--throttle yes|no|both] [--rounds 5]
 //! cargo bench --bench repair -- --heal 10000 [--rows 1000000] [--bytes 100]
 //! ```
 //!
-//! The first: what a full repair does to clients. The third node is emptied; the latency of a steady load while it pulls
-//! everything, against the same load a moment later without, in turns; with throttling and without. Nodes and load
-//! share one machine: read the ratios of the middle rounds, and take a rate that leaves most of the machine idle. The last
-//! column is of the 99th percentiles of all seconds the middle one, which a single stall does not touch.
+//! The first command wipes the third node and compares client latency during and after its repair, with and without throttling.
+//! Nodes and load share one machine, so choose a rate that leaves it mostly idle, and use the ratios of the medians. The last
+//! column is the median of the per-second p99 latencies, which a single stall does not affect.
 //!
-//! The second: how long replicas that differ in so many rows need to become equal when a cut heals, and what they move.
+//! The `--heal` form measures the time and traffic that replicas need to converge after a network partition, given the number of
+//! diverged rows.
 //!
-//! `REDYNAMO=path` measures another binary than the one built for this.
+//! `REDYNAMO=path` selects the binary to measure.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
@@ -29,13 +29,13 @@ mod wire;
 struct Options {
     rows: u64,
     rate: u64,
-    /// How long the load goes on without a repair, each time.
+    /// The duration of each baseline measurement, which runs without a repair.
     seconds: u64,
-    /// How many repairs there are.
+    /// The number of repairs to measure.
     rounds: u64,
     bytes: usize,
     throttle: Vec<&'static str>,
-    /// Rows that diverge, if it is the heal that is measured.
+    /// The number of diverged rows, given by `--heal`.
     diverged: u64,
 }
 

@@ -13,7 +13,7 @@ pub enum DecodeError {
     /// A tag, version or value that this program does not know.
     #[error("unknown {0}")]
     Unknown(&'static str),
-    /// A value outside of what its place allows.
+    /// A value is out of range for its field.
     #[error("invalid {0}")]
     Invalid(&'static str),
     /// Bytes are left after the last value.
@@ -21,7 +21,6 @@ pub enum DecodeError {
     Trailing,
 }
 
-/// Result of decoding.
 pub type Decoded<T> = Result<T, DecodeError>;
 
 /// Appends `value` as LEB128: 7 bits a byte, least significant first, at most 10 bytes.
@@ -38,7 +37,7 @@ pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
         len += 1;
     }
     bytes[len] = value as u8;
-    // At once: a buffer looks for room each time.
+    // A single append, because each append checks the buffer's capacity.
     out.put_slice(&bytes[..=len]);
 }
 
@@ -77,53 +76,45 @@ pub fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
 pub struct Reader(Bytes);
 
 impl Reader {
-    /// A reader over all of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
         Reader(bytes)
     }
 
-    /// Bytes not read yet.
     pub fn remaining(&self) -> usize {
         self.0.len()
     }
 
-    /// One byte.
     pub fn u8(&mut self) -> Decoded<u8> {
         self.need(1)?;
         Ok(self.0.get_u8())
     }
 
-    /// Two bytes, big-endian.
     pub fn u16(&mut self) -> Decoded<u16> {
         self.need(2)?;
         Ok(self.0.get_u16())
     }
 
-    /// Four bytes, big-endian.
     pub fn u32(&mut self) -> Decoded<u32> {
         self.need(4)?;
         Ok(self.0.get_u32())
     }
 
-    /// Eight bytes, big-endian.
     pub fn u64(&mut self) -> Decoded<u64> {
         self.need(8)?;
         Ok(self.0.get_u64())
     }
 
-    /// Sixteen bytes, big-endian.
     pub fn u128(&mut self) -> Decoded<u128> {
         self.need(16)?;
         Ok(self.0.get_u128())
     }
 
-    /// Sixteen bytes, big-endian, signed.
     pub fn i128(&mut self) -> Decoded<i128> {
         self.need(16)?;
         Ok(self.0.get_i128())
     }
 
-    /// A LEB128 number; refuses more than 64 bits.
+    /// Reads a LEB128 number, and rejects more than 64 bits.
     pub fn varint(&mut self) -> Decoded<u64> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
@@ -140,13 +131,13 @@ impl Reader {
         Err(DecodeError::Invalid("varint"))
     }
 
-    /// A zigzag-coded signed number.
+    /// Reads a zigzag-coded signed number.
     pub fn signed(&mut self) -> Decoded<i64> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    /// A count of things that take at least one byte each: so never more than the bytes that are left.
+    /// Reads a count of items. Each item takes at least one byte, so a count above the remaining bytes is an error.
     pub fn count(&mut self) -> Decoded<usize> {
         let count = self.varint()?;
         if count > self.0.len() as u64 {
@@ -156,24 +147,23 @@ impl Reader {
         }
     }
 
-    /// Length-prefixed bytes, as a slice of the buffer.
+    /// Reads length-prefixed bytes without copying them.
     pub fn bytes(&mut self) -> Decoded<Bytes> {
         let len = self.count()?;
         Ok(self.0.split_to(len))
     }
 
-    /// Length-prefixed UTF-8 text.
+    /// Reads length-prefixed UTF-8 text.
     pub fn text(&mut self) -> Decoded<String> {
         String::from_utf8(self.bytes()?.to_vec()).map_err(|_| DecodeError::Invalid("text"))
     }
 
-    /// Exactly `len` bytes.
     pub fn take(&mut self, len: usize) -> Decoded<Bytes> {
         self.need(len)?;
         Ok(self.0.split_to(len))
     }
 
-    /// Everything that is left.
+    /// Takes all remaining bytes.
     pub fn rest(&mut self) -> Bytes {
         self.0.split_off(0)
     }
@@ -203,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_put_is_read_back(a: u64, b: i64, c: Vec<u8>, d: i128) {
+        fn binary_encoding_round_trips(a: u64, b: i64, c: Vec<u8>, d: i128) {
             let mut out = Vec::new();
             put_varint(&mut out, a);
             put_signed(&mut out, b);

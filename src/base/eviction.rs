@@ -1,4 +1,4 @@
-//! The settings of eviction, as all modules see them.
+//! The eviction settings.
 
 /// Which keys are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,18 +9,16 @@ pub enum EvictionOrder {
     Lfu,
     /// Least recently modified.
     Lrm,
-    /// Nearest deadline.
+    /// Nearest expiry time.
     Ttl,
-    /// Any.
     Random,
 }
 
 /// A `maxmemory-policy` that evicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictionPolicy {
-    /// Which keys go first.
     pub order: EvictionOrder,
-    /// Whether only keys with a deadline may go.
+    /// Whether only keys with a TTL may be evicted.
     pub is_volatile: bool,
 }
 
@@ -46,9 +44,8 @@ impl EvictionPolicy {
 /// A value of `max-data` other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MaxData {
-    /// A size.
     Bytes(u64),
-    /// A share of the disk.
+    /// A percentage of the disk's size.
     Percent(u64),
 }
 
@@ -62,7 +59,7 @@ impl MaxData {
         }
     }
 
-    /// The bound in bytes. A share of a disk that reports no size is no bound.
+    /// Returns the limit in bytes, or `None` for a percentage of a disk that reports no size.
     pub fn on_disk(self, size: u64) -> Option<u64> {
         match self {
             MaxData::Bytes(bytes) => Some(bytes),
@@ -71,12 +68,9 @@ impl MaxData {
     }
 }
 
-/// All settings of eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EvictionRules {
-    /// `maxmemory-policy`.
     pub policy: Option<EvictionPolicy>,
-    /// `max-data`.
     pub max_data: Option<MaxData>,
     /// `maxmemory-samples`.
     pub samples: u64,

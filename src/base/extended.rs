@@ -18,7 +18,7 @@ const LEAST_EXPONENT: i64 = -16_445;
 /// Exponent of the last bit of the largest numbers.
 const GREATEST_EXPONENT: i64 = 16_384 - BITS as i64;
 
-/// Beyond this many digits before the point a number is infinite, or this many zeros after it, nothing.
+/// A number overflows with more digits than this before the point, and underflows with more zeros after it.
 const DIGITS_OF_RANGE: i64 = 5_000;
 
 /// A number of extended precision, or an infinity.
@@ -50,7 +50,6 @@ impl std::ops::Neg for Extended {
 }
 
 impl Extended {
-    /// Zero.
     pub const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
     /// The largest finite number.
     pub const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
@@ -68,8 +67,7 @@ impl Extended {
             .is_some_and(|it| it.negative && !it.is_zero())
     }
 
-    /// The number that `text` is, as C's `strtold` reads it, correctly rounded. `None` for what is no number, has
-    /// spaces, or is finite and does not fit the range.
+    /// Parses `text` like C's `strtold`, with correct rounding. Returns `None` for invalid text, spaces, overflow and underflow.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let (negative, mantissa, exponent) = match Literal::parse(text)? {
             Literal::Infinity { negative } => {
@@ -133,8 +131,7 @@ impl Extended {
         matches!(self.magnitude, Magnitude::Finite { mantissa: 0, .. })
     }
 
-    /// 62 bits below the larger mantissa hold what of the smaller one can decide the rounding; whatever lies below
-    /// those is remembered in the last bit.
+    /// Adds a number of smaller magnitude, using 62 guard bits. The lowest is a sticky bit for everything that is shifted out.
     fn plus_smaller(
         self,
         large: u64,
@@ -202,10 +199,10 @@ impl fmt::Display for Extended {
     }
 }
 
-/// `mantissa · 2^-places` as whole part and number of 10^-17.
+/// Splits `mantissa · 2^-places` into its integer part and its fraction in units of 10^-17.
 fn whole_and_fraction(mantissa: u64, places: u64) -> (u64, u64) {
     const UNIT: u128 = 100_000_000_000_000_000;
-    // Under 2^122: from 122 places on, less than half of the last digit.
+    // `mantissa * UNIT` is below 2^121, so a shift by 122 bits or more rounds to zero.
     if places >= 122 {
         return (0, 0);
     }
@@ -223,8 +220,8 @@ fn whole_and_fraction(mantissa: u64, places: u64) -> (u64, u64) {
     }
 }
 
-/// `mantissa · 2^exponent` with the mantissa rounded to `bits` bits, ties to even, or to fewer where the exponent would
-/// fall below `least`. The lowest bit of a mantissa longer than that may stand for any remainder.
+/// Rounds `mantissa · 2^exponent` to `bits` bits, ties to even, or to fewer if the exponent would fall below `least`. The lowest
+/// bit of a longer mantissa may be a sticky bit.
 pub(super) fn round(mantissa: u128, exponent: i64, bits: u32, least: i64) -> (u64, i64) {
     let width = i64::from(128 - mantissa.leading_zeros());
     if mantissa == 0 {
@@ -269,7 +266,7 @@ pub(super) enum Literal<'a> {
     Infinity {
         negative: bool,
     },
-    /// `mantissa · 2^exponent`; the mantissa's lowest bit may stand for any remainder.
+    /// `mantissa · 2^exponent`. The lowest bit of the mantissa may be a sticky bit for dropped digits.
     Hexadecimal {
         negative: bool,
         mantissa: u128,
@@ -302,7 +299,7 @@ impl<'a> Literal<'a> {
     }
 }
 
-/// Digits around a point and a power of ten.
+/// A decimal literal: integer digits, fraction digits and exponent.
 pub(super) struct Decimal<'a> {
     whole: &'a [u8],
     fraction: &'a [u8],
@@ -349,7 +346,8 @@ impl<'a> Decimal<'a> {
         Some(digits.divided_by(divisor))
     }
 
-    /// The usual case in machine words: digits below 2^64 over a power of ten below 2^60 leave 68 bits or more.
+    /// The fast path for short literals: dividing digits below 2^64 by a power of ten below 2^60 in `u128` keeps at least 68
+    /// bits.
     fn short(&self, power: u32) -> (u128, i64) {
         let digits = self
             .digits()
@@ -368,7 +366,7 @@ impl<'a> Decimal<'a> {
     }
 }
 
-/// A literal without its sign, taken apart.
+/// The parts of an unsigned float literal.
 struct Number<'a> {
     whole: &'a [u8],
     fraction: &'a [u8],
@@ -411,7 +409,7 @@ fn split_digits(text: &[u8], is_digit: fn(&u8) -> bool) -> (&[u8], &[u8]) {
     text.split_at(count)
 }
 
-/// Saturates far beyond every range.
+/// Parses an exponent. It saturates at ±10^9, far beyond the range of any float.
 fn parse_exponent(text: &[u8]) -> Option<i64> {
     let (negative, digits) = split_sign(text);
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
@@ -495,7 +493,7 @@ impl Natural {
             })
     }
 
-    /// The highest 97 bits or more, the rest remembered in the lowest of them, and the exponent of that one.
+    /// Returns the highest 97 bits or more, with the lowest as a sticky bit, and the exponent of that bit.
     fn leading_bits(&self) -> (u128, i64) {
         let limbs = self.bit_length().div_ceil(32) as usize;
         let below = limbs.saturating_sub(4);
@@ -510,8 +508,8 @@ impl Natural {
         )
     }
 
-    /// The quotient's first 68 bits, the rest remembered in the lowest of them, and the exponent of that one.
-    /// Schoolbook, bit by bit: numbers here have some two limbs, at the most five hundred.
+    /// Returns the first 68 bits of the quotient, with the lowest as a sticky bit, and the exponent of that bit. Bitwise long
+    /// division suffices: numbers usually have two limbs, and at most five hundred.
     fn divided_by(mut self, mut divisor: Natural) -> (u128, i64) {
         const STEPS: i64 = 68;
         let difference = self.bit_length() as i64 - divisor.bit_length() as i64;
@@ -546,7 +544,7 @@ impl Natural {
             .is_none_or(|order| order.is_gt())
     }
 
-    /// Of a number that is at least `other`.
+    /// Subtracts `other`, which must not exceed `self`.
     fn subtract(&mut self, other: &Natural) {
         let mut borrow = false;
         for (limb, less) in self
@@ -615,7 +613,7 @@ mod tests {
         }
 
         #[test]
-        fn what_64_bits_hold_is_printed_exactly(mantissa: u64, places in 0u32..17) {
+        fn values_with_64_bit_mantissas_are_printed_exactly(mantissa: u64, places in 0u32..17) {
             let value = parse(&format!("0x{mantissa:x}p-{places}"));
             let units = u128::from(mantissa) * 5u128.pow(places);
             let digits = format!("{units:0width$}", width = places as usize + 1);
@@ -625,7 +623,7 @@ mod tests {
         }
 
         #[test]
-        fn short_and_long_decimals_are_read_alike(digits in 0u64..10_000_000_000_000_000_000, places in 0usize..19) {
+        fn trailing_zeros_do_not_change_a_parsed_decimal(digits in 0u64..10_000_000_000_000_000_000, places in 0usize..19) {
             let text = format!("{digits:0width$}", width = places + 1);
             let (whole, fraction) = text.split_at(text.len() - places);
             let long = format!("{whole}.{fraction}000000000000000000000");
@@ -660,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn infinities_add_up_unless_they_oppose_each_other() {
+    fn adding_infinities_fails_only_for_opposite_signs() {
         let (up, down, one) = (parse("inf"), parse("-inf"), parse("1"));
         assert_eq!(
             (up.add(up), up.add(one), one.add(down)),

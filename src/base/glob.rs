@@ -7,8 +7,7 @@
 //! No recursion, and never more work than length of pattern times length of text: the pattern comes from a client, and
 //! twice already (CVE-2022-36021, CVE-2024-31228) such a pattern stopped Redis.
 
-/// Whether the whole of `text` matches `pattern`. `KEYS` and `SCAN` do not ask for the pattern `*`: see
-/// [`is_everything`].
+/// Returns whether all of `text` matches `pattern`. `KEYS` and `SCAN` treat `*` specially: see [`is_everything`].
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     search(pattern, text, Case::Kept)
 }
@@ -18,7 +17,7 @@ pub fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
     search(pattern, text, Case::Ignored)
 }
 
-/// Whether `pattern` is the one that `KEYS` and `SCAN` take for "no pattern", so that it finds the empty key too.
+/// Returns whether `pattern` is `*`. `KEYS` and `SCAN` then skip matching, so they also return the empty key.
 pub fn is_everything(pattern: &[u8]) -> bool {
     pattern == b"*"
 }
@@ -39,7 +38,7 @@ impl Case {
     }
 }
 
-/// Goes back to the last star only: whatever an earlier one could take as well, the last one can.
+/// Matches by backtracking only to the last `*`, which can consume anything that an earlier `*` could.
 fn search(pattern: &[u8], text: &[u8], case: Case) -> bool {
     if text.is_empty() {
         return pattern.is_empty();
@@ -67,7 +66,7 @@ fn search(pattern: &[u8], text: &[u8], case: Case) -> bool {
     }
 }
 
-/// The pattern after its first element if that matches `byte`.
+/// Returns the rest of the pattern if its first element matches `byte`.
 fn one(pattern: &[u8], byte: u8, case: Case) -> Option<&[u8]> {
     match pattern {
         [] => None,
@@ -80,7 +79,7 @@ fn one(pattern: &[u8], byte: u8, case: Case) -> Option<&[u8]> {
     }
 }
 
-/// What follows the class that `rest` begins with, if `byte` is in it, or is not, as `wanted`.
+/// Returns the pattern after the character class at the start of `rest`, if the membership of `byte` equals `wanted`.
 fn in_class(mut rest: &[u8], byte: u8, case: Case, wanted: bool) -> Option<&[u8]> {
     let mut found = false;
     loop {
@@ -103,7 +102,7 @@ fn in_class(mut rest: &[u8], byte: u8, case: Case, wanted: bool) -> Option<&[u8]
     }
 }
 
-/// Both ends may come in any order. They are put in order before their case is folded, as in Redis.
+/// Checks a character range. As in Redis, its ends may be in either order, and are sorted before case folding.
 fn in_range(from: u8, to: u8, byte: u8, case: Case) -> bool {
     let (from, to) = if from as i8 > to as i8 {
         (to, from)
@@ -118,7 +117,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Redis' own rules by plain recursion, a star tried in every way; exponential, for short texts only.
+    /// A recursive reference implementation of Redis' rules. It takes exponential time, so it suits only short texts.
     fn slow(pattern: &[u8], text: &[u8], case: Case) -> bool {
         match (pattern, text) {
             ([], []) => true,
@@ -211,7 +210,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn the_fast_way_agrees_with_the_slow_one(pattern in pattern(), text in text()) {
+        fn matcher_agrees_with_the_recursive_reference(pattern in pattern(), text in text()) {
             prop_assert_eq!(matches(&pattern, &text), slow(&pattern, &text, Case::Kept));
             prop_assert_eq!(matches_nocase(&pattern, &text), slow(&pattern, &text, Case::Ignored));
         }
@@ -265,14 +264,14 @@ mod tests {
     }
 
     #[test]
-    fn case_is_ignored_on_request_but_for_what_is_escaped_in_a_class() {
+    fn nocase_ignores_case_except_for_escapes_in_a_class() {
         assert!(matches_nocase(b"SaVe*", b"save"));
         assert!(matches_nocase(b"[A-C]x", b"bX"));
         assert!(!matches_nocase(b"[\\A]", b"a"));
     }
 
     #[test]
-    fn hostile_patterns_end_and_do_not_recurse() {
+    fn pathological_patterns_terminate_without_stack_overflow() {
         let text = vec![b'a'; 10_000];
         assert!(!matches(
             &[b"a*".repeat(1_000), b"b".to_vec()].concat(),

@@ -1,4 +1,4 @@
-//! Ids that are just numbers: nodes, actors, databases, partitions. Random ones are made by the caller.
+//! Numeric ids of nodes, actors, databases and partitions. The caller generates the random ones.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,12 +7,12 @@ use std::str::FromStr;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// The issuer of dots: a random id made with a data directory and replaced whenever that directory
-/// may have lost something (see rule 6 (amnesia)). Never used by two lives of a node.
+/// The random id under which a node issues dots (version numbers). It is replaced whenever the data directory may have lost data
+/// (see rule 6 (amnesia)), and a replaced id is never used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActorId(pub u64);
 
-/// A cluster's random id: nodes with another one are strangers.
+/// A cluster's random id, which distinguishes its nodes from those of other clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -21,11 +21,11 @@ pub struct ClusterId(pub u64);
 pub struct Db(pub u8);
 
 impl Db {
-    /// The cluster's own, which no client can choose: what every node must know is kept there, as rows.
+    /// The internal database for cluster-wide metadata. Clients cannot select it.
     pub const OWN: Db = Db(255);
 }
 
-/// A run of slots: the unit of ownership. Less than the cluster's number of partitions.
+/// The index of a range of hash slots, which is the unit of ownership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Partition(pub u16);
 
@@ -33,25 +33,21 @@ pub struct Partition(pub u16);
 /// that flushing one is one message, and so that each may have its own number of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Region {
-    /// Which database.
     pub db: Db,
-    /// Which run of slots.
     pub partition: Partition,
 }
 
-/// A node's mandate to coordinate a partition, granted by the owners. A later term deposes an
-/// earlier one (see rule 7 (terms)); numbers may be claimed by two nodes at once, so the node
-/// decides between equals.
+/// A node's mandate to coordinate a partition, granted by the owners. A later term deposes an earlier one (see rule 7 (terms)).
+/// Two nodes may claim the same number at once; the node id breaks the tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term {
-    /// How-manieth.
     pub number: u64,
     /// The node that claimed the term.
     pub node: NodeId,
 }
 
 impl Term {
-    /// Before any was claimed.
+    /// The initial value, before any term is claimed.
     pub const NONE: Term = Term {
         number: 0,
         node: NodeId(0),

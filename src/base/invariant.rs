@@ -5,10 +5,10 @@
 //! | `enforce!` | always | what guards stored data and costs next to nothing; it holds for the data of every release |
 //! | `check!` | once [`start_checking`] was called | everything else |
 //!
-//! Checks depend on a switch and not on the build, so that tests run the very build that people run.
+//! Checks are enabled at run time, so that tests run the same build as production.
 //!
-//! A panic would only end one task, and release its locks over a state that is wrong. So a node [stops](stop_with) instead,
-//! and the simulator [takes](report_in_this_thread) the failures of its thread. Elsewhere, as in a unit test, a failure panics.
+//! A panic would end only one task, and release its locks on inconsistent state. So a node [stops](stop_with) instead, and the
+//! simulator [collects](report_in_this_thread) the failures of its thread. Elsewhere, as in a unit test, a failure panics.
 //!
 //! Messages go to the log, so they name no keys and no values.
 
@@ -30,9 +30,7 @@ thread_local! {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
 pub struct Violation {
-    /// Where the assertion stands.
     pub place: &'static Location<'static>,
-    /// What is wrong.
     pub message: String,
 }
 
@@ -68,7 +66,7 @@ pub fn start_checking() {
     IS_CHECKING.store(true, Ordering::Relaxed);
 }
 
-/// Sets how the process ends when an assertion fails. The first call counts.
+/// Sets how the process ends when an assertion fails. Only the first call has an effect.
 pub fn stop_with(stop: fn(&Violation) -> !) {
     STOP.get_or_init(|| stop);
 }
@@ -79,12 +77,12 @@ pub fn has_failed() -> bool {
     HAS_FAILED.load(Ordering::Acquire)
 }
 
-/// Passes the failures of this thread to `report` and lets their code go on; `None` ends that.
+/// Passes this thread's assertion failures to `report` and continues execution. `None` restores the default.
 pub fn report_in_this_thread(report: Option<fn(Violation)>) {
     REPORT.set(report);
 }
 
-/// What both kinds of assertion do when they fail.
+/// Handles a failure of `enforce!` or `check!`.
 #[cold]
 #[track_caller]
 pub fn fail(message: fmt::Arguments<'_>) {
@@ -110,12 +108,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "assertion failed at src/base/invariant.rs")]
-    fn a_failure_that_nobody_takes_panics() {
+    fn a_failed_assertion_without_a_handler_panics() {
         check!("abc".parse::<u8>().is_ok(), "no number");
     }
 
     #[test]
-    fn a_thread_takes_its_own_failures_of_both_kinds() {
+    fn a_thread_handler_receives_enforce_and_check_failures() {
         thread_local! {
             static SEEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
         }

@@ -1,20 +1,20 @@
-//! Kinds: what a key may hold, and the rows that each is made of. Numbers are on disk: explicit, only ever appended.
+//! The data types of keys, and the tags of their rows. The numbers are stored on disk, so they must never change.
 
-/// What a key holds, as TYPE names it. Of several under one key the greatest answers plain commands.
+/// The data type of a key, as `TYPE` reports it. If a key has several types concurrently, ordinary commands use the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// A string or counter: the head row itself.
+    /// A string or counter, stored in the key's head row.
     Text = 0,
-    /// A row for each field.
+    /// Stored as one row per field.
     Hash = 1,
-    /// A row for each member.
+    /// Stored as one row per member.
     Set = 2,
     /// A row for each member, and an index row by score.
     Zset = 3,
     /// A row for each element, by position.
     List = 4,
-    /// A row for each entry, and side rows for its last id and its groups.
+    /// Stored as one row per entry, with metadata rows for the last id and the consumer groups.
     Stream = 5,
     /// A row for each value of a JSON document. [`Tag`] uses 6 and 7.
     Json = 8,
@@ -22,24 +22,24 @@ pub enum Kind {
     Bloom = 9,
 }
 
-/// What a row is within its key: the byte between key and element.
+/// The type of a row, stored as the byte between key and element name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag(u8);
 
-/// What a row is to its collection.
+/// The role of a row in its collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RowRole {
-    /// The head of the key.
+    /// The key's main row.
     Head,
-    /// One of the elements that are counted.
+    /// An element, which counts towards the collection's length.
     Element,
-    /// Something else of the collection, replicated and not counted as an element; the key is there as long as it is.
+    /// Replicated metadata of the collection. It does not count as an element, but keeps the key in existence.
     Side,
-    /// Of this replica only, derived from elements: neither sent nor digested nor merged.
+    /// A local index derived from the elements. It is never replicated, digested or merged.
     Index,
 }
 
-/// What makes an index row of its collection's tag.
+/// The tag bit that marks an index row.
 const INDEX: u8 = 0x80;
 
 impl Kind {
@@ -54,7 +54,7 @@ impl Kind {
         Kind::Bloom,
     ];
 
-    /// Redis' name for it.
+    /// Returns the name that `TYPE` reports.
     pub const fn name(self) -> &'static str {
         match self {
             Kind::Text => "string",
@@ -68,14 +68,13 @@ impl Kind {
         }
     }
 
-    /// The kind of this name, in any case.
+    /// Looks up a type by its name, ignoring case.
     pub fn named(name: &[u8]) -> Option<Kind> {
         let all = [Kind::Text].into_iter().chain(Kind::COLLECTIONS);
         all.into_iter()
             .find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// The kind of this number.
     pub fn of_number(number: u8) -> Option<Kind> {
         [Kind::Text]
             .into_iter()
@@ -83,32 +82,30 @@ impl Kind {
             .find(|kind| *kind as u8 == number)
     }
 
-    /// The tag of its elements.
+    /// Returns the row tag of this type's elements.
     pub const fn tag(self) -> Tag {
         Tag(self as u8)
     }
 }
 
 impl Tag {
-    /// The head row's.
     pub const HEAD: Tag = Tag(0);
-    /// What a stream has beside its entries.
+    /// A stream's metadata: its last id and consumer groups.
     pub const STREAM_SIDE: Tag = Tag(6);
-    /// Fields of hashes by when they end.
+    /// The index of hash fields by expiry time.
     pub const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
     /// Members of sorted sets by score.
     pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
     /// Pending entries of streams, by consumer.
     pub const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
-    /// What others had counted in elements that are gone, whatever their kind.
+    /// Records other nodes' counter contributions to removed elements, for any collection type.
     pub const SEEN: Tag = Tag(INDEX | 7);
 
-    /// The tag of this byte, if there is such a row.
+    /// Returns the tag for `byte`, or `None` if it is unknown.
     pub fn of(byte: u8) -> Option<Tag> {
         Some(Tag(byte)).filter(|tag| tag.kind().is_some())
     }
 
-    /// The byte.
     pub const fn byte(self) -> u8 {
         self.0
     }
@@ -140,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_names_are_those_that_are_on_disk() {
+    fn stored_type_numbers_and_names_are_stable() {
         let all = [
             (0, "string"),
             (1, "hash"),
@@ -164,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_says_whose_row_it_is_and_what_it_is_there() {
+    fn a_row_tag_determines_data_type_and_role() {
         let roles = |byte| Tag::of(byte).map(|tag| (tag.kind().unwrap(), tag.role()));
         assert_eq!(roles(0), Some((Kind::Text, RowRole::Head)));
         assert_eq!(roles(2), Some((Kind::Set, RowRole::Element)));

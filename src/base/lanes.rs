@@ -4,14 +4,14 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many threads have a lane of their own; further ones share.
+/// The number of per-thread slots. Further threads share slots.
 const LANES: usize = 8;
 
-/// A `T` for each lane. A reader combines them.
+/// One `T` per thread slot (lane). A reader combines all of them.
 #[derive(Debug)]
 pub struct Lanes<T>([Lane<T>; LANES]);
 
-/// One lane, on cache lines of its own: processors fetch them in pairs.
+/// One thread's slot, aligned to two cache lines because processors fetch them in pairs.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Lane<T>(T);
@@ -19,7 +19,7 @@ struct Lane<T>(T);
 static NEXT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// None of them until the thread counts for the first time. A constant to begin with is the cheapest to read.
+    /// This thread's slot index; `LANES` until one is assigned. A constant initializer makes access cheapest.
     static MINE: Cell<usize> = const { Cell::new(LANES) };
 }
 
@@ -30,13 +30,12 @@ impl<T: Default> Default for Lanes<T> {
 }
 
 impl<T> Lanes<T> {
-    /// The current thread's lane.
+    /// Returns the current thread's instance.
     pub fn mine(&self) -> &T {
         let lane = MINE.get();
         &self.0.get(lane).unwrap_or_else(|| &self.0[choose()]).0
     }
 
-    /// All lanes.
     pub fn all(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|lane| &lane.0)
     }
@@ -56,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_any_thread_counts_is_lost() {
+    fn per_thread_counters_lose_no_increments() {
         let counts = Lanes::<AtomicU64>::default();
         std::thread::scope(|scope| {
             for _ in 0..LANES * 2 {

@@ -1,18 +1,16 @@
-//! How long things take, counted cheaply: buckets an eighth of an octave wide, so that a quantile is right to within a
-//! tenth, from a microsecond to a minute. [`Latencies`] is filled by many threads; a [`DecayingWindow`] forgets what is old.
+//! Cheap latency histograms from a microsecond to a minute. With eight buckets per power of two, quantiles are accurate to about
+//! a tenth. Many threads can record into [`Latencies`]; a [`DecayingWindow`] gives old samples less weight.
 
 use std::iter::Sum;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Buckets of one octave.
+/// The number of buckets per power of two.
 const PARTS: u64 = 8;
-/// Octaves above the first eight microseconds.
+/// The number of doublings that the buckets cover above 8 microseconds.
 const OCTAVES: u64 = 23;
-/// How many buckets there are.
 pub const BUCKETS: usize = ((OCTAVES + 1) * PARTS) as usize;
 
-/// The bucket of a time.
 fn bucket_of(took: Duration) -> usize {
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if micros < PARTS {
@@ -23,7 +21,6 @@ fn bucket_of(took: Duration) -> usize {
     (((octave + 1) * PARTS + part) as usize).min(BUCKETS - 1)
 }
 
-/// The longest time of a bucket.
 fn upper_bound(bucket: usize) -> Duration {
     let (octave, part) = (bucket as u64 / PARTS, bucket as u64 % PARTS);
     let micros = match octave {
@@ -49,7 +46,7 @@ impl Latencies {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes what has been counted since the last time.
+    /// Returns the counts and resets them.
     pub fn take(&self) -> BucketCounts {
         let mut counts = BucketCounts::default();
         for (bucket, count) in self
@@ -64,7 +61,7 @@ impl Latencies {
     }
 }
 
-/// How many times fell into which bucket; only those that are not 0.
+/// The sample counts of a histogram's non-empty buckets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BucketCounts {
     buckets: Vec<(usize, u32)>,
@@ -174,7 +171,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_time_is_below_the_bound_of_its_bucket_and_not_far_below(us in 0u64..60_000_000) {
+        fn a_bucket_bound_exceeds_its_samples_by_at_most_an_eighth(us in 0u64..60_000_000) {
             let bound = upper_bound(bucket_of(micros(us)));
             prop_assert!(micros(us) < bound, "{us} {bound:?}");
             prop_assert!(bound <= micros(us + us / 8 + 1), "{us} {bound:?}");
@@ -189,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quantile_is_the_time_that_so_many_did_not_exceed() {
+    fn quantiles_are_close_upper_bounds() {
         let mut window = DecayingWindow::default();
         assert_eq!(window.quantile(0.99), None);
         window.add(&(1..=1000).map(micros).collect());
@@ -207,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_counts_for_less() {
+    fn old_samples_lose_weight() {
         let mut window = DecayingWindow::default();
         window.add(&std::iter::repeat_n(micros(100), 1000).collect());
         for _ in 0..20 {
@@ -219,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_is_counted_once() {
+    fn take_drains_the_histogram() {
         let latencies = Latencies::default();
         (0..5).for_each(|_| latencies.note(micros(7)));
         assert_eq!(latencies.take().total(), 5);

@@ -1,4 +1,4 @@
-//! Every limit that is not a setting, named, with its reason.
+//! Fixed limits that several modules share, with their reasons.
 //!
 //! Every queue has a bound: here, in a setting, or beside its code.
 //!
@@ -12,14 +12,14 @@
 //! | unread replies without that limit | 16 MiB | requests are read, and wait |
 //! | a reply of over 4,096 elements | 256 KiB at a time | waits a minute for the client, then closes |
 //! | commands coordinated or forwarded | 65,536, or 512 MiB, of which none counts for more than 1 MiB | `NOREPLICAS not done` |
-//! | requests, replies and messages of 1 MiB or more | `max-in-flight` | `OOM`; a delta is counted and taken all the same |
+//! | requests, replies and messages of 1 MiB or more | `max-in-flight` | `OOM`; a delta is counted but still accepted |
 //! | all of these, and unread replies, under `maxmemory` | their shares of it: `memory/shares.rs` | as above |
-//! | what commands, scripts and connections grow by, under `maxmemory` | what is free: `memory/headroom.rs` | `OOM`; a client that does not read is closed |
-//! | a batch of changes to one peer | 64 KiB, and its last change | it leaves, and the next begins |
-//! | answers to delayed changes | one timeout after they are known | the sender takes it for a refusal |
+//! | memory growth of commands, scripts and connections, under `maxmemory` | free memory: `memory/headroom.rs` | `OOM`; a client that does not read is closed |
+//! | a batch of changes to one peer | 64 KiB, and its last change | it is sent, and the next begins |
+//! | answers to delayed changes | one timeout after they are known | the sender treats it as a refusal |
 //! | loans to peers | 4,096; unread for ten timeouts | not sent; anti-entropy repairs |
 //! | parts of one transfer | 4, of 256 KiB | the next waits |
-//! | requests in line behind large work | 65,536 | refused; anti-entropy repairs |
+//! | requests queued behind large work | 65,536 | refused; anti-entropy repairs |
 //! | deltas replicated after their reply | 65,536, or 128 MiB | dropped; anti-entropy repairs |
 //! | changes waiting for the store | 64 MiB | clients and peers are not read |
 //! | requests to one peer | 64 MiB unsent, 65,536 unanswered | fail at once, as not sent |
@@ -30,13 +30,13 @@
 //! | hints in flight to one owner | 256 KiB | the next window waits |
 //! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
-//! | expired keys; purged rows | 200; 1,000 per turn and region | the next turn, 0.1 s later |
-//! | lines of `MONITOR` of one script; on their way to peers | 8 MiB each | left out, and logged |
+//! | expired keys; purged rows | 200; 1,000 per iteration and region | the next iteration, 0.1 s later |
+//! | lines of `MONITOR` of one script; in transit to peers | 8 MiB each | left out, and logged |
 //! | changed keys for polling peers; invalidations for one client | 8 MiB each | all keys are invalidated |
 //! | tracked keys | `tracking-table-max-keys`; 1/16 of `maxmemory` | some are invalidated |
 //! | log lines of one kind | 50 in 10 s | counted and left out |
 //! | traces for a collector | 1,000 per batch | not sent |
-//! | slow log; error codes | `slowlog-max-len`; 128 | the oldest goes; counted together |
+//! | slow log; error codes | `slowlog-max-len`; 128 | the oldest is dropped; counted together |
 
 use std::time::Duration;
 
@@ -50,8 +50,8 @@ pub const MAX_ROW_KEY_BYTES: usize = 65_535;
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// Most arguments of a request once a client is known, as Redis since 7.0. Nothing is allocated for arguments that have not
-/// arrived, and what has arrived counts for `client-query-buffer-limit`.
+/// The maximum number of arguments after authentication, as in Redis since 7.0. Nothing is allocated for arguments that have not
+/// arrived; those that have count towards `client-query-buffer-limit`.
 pub const MAX_ARGUMENTS: usize = i32::MAX as usize;
 
 /// Most arguments before a client has authenticated, as Redis (CVE-2021-32675).
@@ -60,7 +60,7 @@ pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
 /// Longest argument before a client has authenticated, as Redis.
 pub const MAX_BULK_UNAUTHENTICATED: usize = 16_384;
 
-/// Most bytes of requests and replies that wait for a client that has not authenticated.
+/// The maximum bytes of requests and replies that are buffered for an unauthenticated client.
 pub const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
 
 /// Longest frame between nodes, in bytes, checked before anything is allocated.
@@ -73,34 +73,34 @@ pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 /// Most levels of containers in a JSON document, as in Redis.
 pub const MAX_JSON_DEPTH: usize = 127;
 
-/// Most JSON values that one command writes to a key. Each is a row of its draft.
+/// The maximum number of JSON values that one command writes to a key. Each is held in memory as an uncommitted row.
 pub const MAX_JSON_VALUES: usize = 4 << 20;
 
 /// Most bytes of a Bloom filter, enough for Redis' largest capacity at its default error rate. An export holds them in memory.
 pub const MAX_BLOOM_BYTES: u64 = 2 << 30;
 
-/// Most commands that a node coordinates, or has forwarded, at once; what comes beyond is refused before anything is done.
-/// Each client may have many in its pipeline, and each holds a few hundred bytes besides its arguments.
+/// The maximum number of commands that a node coordinates or has forwarded at once. Further ones are refused without effect. Each
+/// client may pipeline many, and each takes a few hundred bytes besides its arguments.
 pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
 
-/// Most bytes of arguments of those commands together, but for what counts against `max-in-flight`.
+/// The maximum total argument bytes of commands in progress, excluding those that count against `max-in-flight`.
 pub const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
 
-/// Most changes that are told on behind their replies, and their bytes: what is beyond, syncs heal.
+/// The maximum number of changes that are still being replicated after their reply. Further ones are left to anti-entropy.
 pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 
-/// See [`MAX_FAN_OUTS_BEHIND`].
+/// The maximum bytes of the changes that are still being replicated after their reply: see [`MAX_FAN_OUTS_BEHIND`].
 pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
 /// Most keys and elements that `SWAPDB` moves. It holds them in memory, and other commands wait for it.
 pub const MAX_SWAPPED_ROWS: usize = 250_000;
 
-/// Most bytes of their names and values.
+/// The maximum bytes of names and values that `SWAPDB` moves.
 pub const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
 
-/// Most siblings a client's write may leave in one row. Merging never refuses: limits hold at the client's edge only.
+/// The maximum number of concurrent values that a client's write may leave in one row. Merges between replicas are not limited.
 pub const MAX_SIBLINGS: usize = 100;
 
-/// How long a client may take for a part of a reply that is read while it is written: as long as that lasts, the store
-/// keeps what was removed since.
+/// How long a client may take to read one part of a streamed reply. While the reply is open, the store retains data that was
+/// deleted since it began.
 pub const PART_TAKEN_WITHIN: Duration = Duration::from_secs(60);

@@ -1,5 +1,4 @@
-//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std`, `bytes` and checksums below this
-//! line; no async, no clocks, no locks, nothing that can block.
+//! Basics for all modules: ids, numbers, byte codecs, limits and timeouts. Nothing here is async, reads a clock or blocks.
 
 pub mod codec;
 pub mod crc64;

@@ -44,7 +44,7 @@ impl FloatFormat {
         (rounded.abs() < 2f64.powi(max_exponent + 1)).then_some(rounded)
     }
 
-    /// The number with these bits.
+    /// Converts a bit pattern of this format to `f64`.
     pub fn decode(self, bits: u64) -> f64 {
         match self {
             FloatFormat::F16 => {

@@ -8,22 +8,21 @@ use super::extended::{Extended, Literal, round};
 /// Longest text of an integer: a sign and 19 digits.
 const MAX_INTEGER_TEXT: usize = 20;
 
-/// Longest text of a float that Redis looks at, in bytes.
+/// The maximum length of a float literal that Redis accepts, in bytes.
 const MAX_FLOAT_TEXT: usize = 5 * 1024 - 1;
 
 /// Why two floats could not be added; the texts are Redis' error replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FloatError {
-    /// One of the two texts is no float.
+    /// An operand is not a valid float.
     #[error("ERR value is not a valid float")]
     NotAFloat,
-    /// The sum is no finite number.
+    /// The sum is infinite or NaN.
     #[error("ERR increment would produce NaN or Infinity")]
     NotFinite,
 }
 
-/// The integer that `text` is, as Redis' `string2ll` reads it: digits with at most a minus before them; no plus, no
-/// space, no leading zero, no `-0`.
+/// Parses an integer like Redis' `string2ll`: digits with an optional minus; no plus, space, leading zero or `-0`.
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if text.len() > MAX_INTEGER_TEXT {
         return None;
@@ -36,8 +35,8 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// The unsigned integer that `text` is: digits, of which the first may be zeros. (Redis' `string2ull`, as it reads the
-/// ids of stream entries, also takes spaces and signs and wraps what is negative around: an accident nobody relies on.)
+/// Parses an unsigned integer, allowing leading zeros. Redis' `string2ull`, used for stream ids, also accepts spaces and signs
+/// and wraps negative numbers; that accident is not imitated.
 pub fn parse_u64(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         None
@@ -57,9 +56,8 @@ fn magnitude(digits: &[u8]) -> Option<u64> {
     })
 }
 
-/// The double that `text` is, as C's `strtod` under Redis' checks reads it: decimal or hexadecimal, with or without
-/// exponent, `inf` and `infinity` in any case. Refused: not a number, spaces, and finite text that overflows or
-/// vanishes.
+/// Parses a double like C's `strtod` with Redis' checks: decimal or hexadecimal, with an optional exponent, or `inf` and
+/// `infinity` in any case. Rejects NaN, spaces, overflow and underflow.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     if let Some(small) = small_integer(text) {
         return Some(small);
@@ -76,7 +74,7 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     Some(if negative { -value } else { value })
 }
 
-/// Most scores are small integers: these are exact, so no care is needed.
+/// The fast path for small integers, which most scores are. They convert exactly.
 fn small_integer(text: &[u8]) -> Option<f64> {
     if text.len() > 15 {
         None
@@ -85,14 +83,14 @@ fn small_integer(text: &[u8]) -> Option<f64> {
     }
 }
 
-/// `text` without its sign, known to be a decimal literal.
+/// Returns the absolute value of a decimal literal, or `None` on overflow or underflow.
 fn decimal(text: &[u8], is_zero: bool) -> Option<f64> {
     let value = str::from_utf8(text).ok()?.parse::<f64>().ok()?.abs();
     (value.is_finite() && (value != 0.0 || is_zero)).then_some(value)
 }
 
-/// The double that `text` is, as C's `strtod` alone reads it, of which Redis makes the edges of ranges: nothing is 0, spaces
-/// may stand before it, what overflows is infinite and what vanishes 0. Refused: not a number, and what has more behind it.
+/// Parses a range bound like plain `strtod`, as Redis does: empty text is 0, leading spaces are allowed, overflow gives infinity
+/// and underflow 0. Rejects NaN and trailing characters.
 pub fn parse_loose_f64(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
@@ -128,7 +126,7 @@ fn hexadecimal(mantissa: u128, exponent: i64) -> Option<f64> {
     if mantissa == 0 || exponent + i64::from(mantissa.ilog2()) > 1023 {
         return None;
     }
-    // Without its highest bit a mantissa of 53 bits is the fraction; a shorter one is that of a subnormal.
+    // The top bit of a 53-bit mantissa is implicit, and carries into the exponent field. A shorter mantissa is subnormal.
     let raised = if mantissa >> 52 == 0 {
         0
     } else {
@@ -145,7 +143,6 @@ pub struct FloatText {
 }
 
 impl FloatText {
-    /// The printed bytes.
     pub fn as_bytes(&self) -> &[u8] {
         self.bytes.get(..self.len).unwrap_or_default()
     }
@@ -203,7 +200,7 @@ fn shortest(value: f64, text: &mut FloatText) {
     place_point(digits.as_bytes(), scale, text);
 }
 
-/// Puts down the digits without point and without zeros at either end; answers the power of ten of the last one.
+/// Writes the significant digits to `digits`, and returns the power of ten of the last one.
 fn significant(printed: &[u8], digits: &mut FloatText) -> i32 {
     let mark = printed
         .iter()
@@ -241,8 +238,8 @@ fn significant(printed: &[u8], digits: &mut FloatText) -> i32 {
     exponent.saturating_add(places)
 }
 
-/// Where Redis 7.2 puts the point of `digits · 10^scale`: trailing zeros while there are fewer than eight of them,
-/// leading ones while the number is not too small, else an exponent.
+/// Formats `digits · 10^scale` like Redis 7.2: with up to seven trailing zeros, with leading zeros unless the number is very
+/// small, and otherwise with an exponent.
 fn place_point(digits: &[u8], scale: i32, text: &mut FloatText) {
     let before = scale.saturating_add(digits.len() as i32);
     let power = before.saturating_sub(1);
@@ -283,13 +280,13 @@ pub fn format_17(value: f64) -> String {
     format!("{}e{sign}{:02}", trimmed(digits), power.unsigned_abs())
 }
 
-/// A double as Redis prints long doubles for people: 17 digits after the point, less the zeros at the end; never `-0`.
+/// Formats a double in Redis' human-readable style: 17 decimal places without trailing zeros, and never `-0`.
 pub fn format_17_places(value: f64) -> String {
     let text = trimmed(&format!("{value:.17}"));
     if text == "-0" { "0".to_owned() } else { text }
 }
 
-/// Without zeros at the end, if there is a point.
+/// Removes trailing zeros after a decimal point.
 fn trimmed(text: &str) -> String {
     let cut = if text.contains('.') {
         text.trim_end_matches('0').trim_end_matches('.')
@@ -316,7 +313,7 @@ pub fn add_decimal(current: &[u8], increment: &[u8]) -> Result<Vec<u8>, FloatErr
     }
 }
 
-/// The extended-precision number that `text` is, under the rules of [`parse_f64`] with a wider range.
+/// Parses an extended-precision number by the rules of [`parse_f64`], with a wider range.
 pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
     if text.len() > MAX_FLOAT_TEXT {
         None
@@ -325,7 +322,7 @@ pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
     }
 }
 
-/// As Redis prints for people: 17 digits after the point, less the zeros at the end; never an exponent, never `-0`.
+/// Formats in Redis' human-readable style: 17 decimal places without trailing zeros, and never an exponent or `-0`.
 pub fn format_long_double(value: Extended) -> Vec<u8> {
     value.to_string().into_bytes()
 }
@@ -354,19 +351,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_integer_is_read_back(signed: i64, unsigned: u64) {
+        fn integers_round_trip_through_text(signed: i64, unsigned: u64) {
             prop_assert_eq!(parse_i64(signed.to_string().as_bytes()), Some(signed));
             prop_assert_eq!(parse_u64(unsigned.to_string().as_bytes()), Some(unsigned));
         }
 
         #[test]
-        fn text_is_an_integer_only_as_it_would_be_printed(text in "[-+ 0-9x]{0,22}") {
+        fn only_canonical_integer_text_is_accepted(text in "[-+ 0-9x]{0,22}") {
             let canonical = text.parse::<i64>().ok().filter(|value| value.to_string() == text);
             prop_assert_eq!(parse_i64(text.as_bytes()), canonical);
         }
 
         #[test]
-        fn every_double_is_read_back_from_its_print(bits: u64) {
+        fn doubles_round_trip_through_text(bits: u64) {
             let value = f64::from_bits(bits);
             prop_assume!(!value.is_nan());
             prop_assert_eq!(parse_f64(printed(value).as_bytes()).map(f64::to_bits), Some(bits));
@@ -379,9 +376,9 @@ mod tests {
             prop_assert!(short.is_none() || long.is_some(), "extended precision has the wider range");
         }
 
-        /// Three roundings of numbers this small do not reach the seventeenth digit.
+        /// For numbers this small, the rounding errors of parsing and adding do not affect the 17th decimal place.
         #[test]
-        fn below_ten_sums_are_those_of_decimal_arithmetic(
+        fn sums_of_small_floats_match_decimal_arithmetic(
             current in -700_000_000_000_000_000i128..700_000_000_000_000_000,
             increment in -700_000_000_000_000_000i128..700_000_000_000_000_000,
             places in 0u32..17,
@@ -422,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_of_ranges_are_read_as_c_reads_them() {
+    fn range_bounds_are_parsed_like_strtod() {
         for (text, expected) in [
             ("", Some(0.0)),
             ("  1.5", Some(1.5)),
@@ -531,7 +528,7 @@ mod tests {
         }
     }
 
-    /// What C prints for `long double` on x86-64.
+    /// The expected values are C's output for `long double` on x86-64.
     #[test]
     fn sums_are_those_of_extended_precision() {
         for (current, increment, expected) in [
@@ -560,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_that_are_no_numbers_are_refused_with_the_text_of_redis() {
+    fn invalid_or_infinite_sums_return_redis_errors() {
         for (current, increment, expected) in [
             ("abc", "1", "ERR value is not a valid float"),
             ("1", "nan", "ERR value is not a valid float"),

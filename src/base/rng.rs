@@ -5,7 +5,6 @@
 pub struct Rng(u64);
 
 impl Rng {
-    /// The stream of `seed`.
     pub fn new(seed: u64) -> Self {
         Rng(seed)
     }
@@ -29,7 +28,7 @@ impl Rng {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64 <= p && p > 0.0
     }
 
-    /// One of `items`, none of an empty slice.
+    /// Returns a random item, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         items.get(self.below(items.len() as u64) as usize)
     }
@@ -41,7 +40,7 @@ impl Rng {
         }
     }
 
-    /// A stream of its own, split off this one.
+    /// Returns a new generator seeded from this one.
     pub fn fork(&mut self) -> Rng {
         Rng(self.next_u64())
     }
@@ -52,14 +51,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_stream_for_ever() {
+    fn a_seed_produces_a_fixed_sequence() {
         let mut rng = Rng::new(0);
         assert_eq!(rng.next_u64(), 0xe220_a839_7b1d_cdaf);
         assert_eq!(rng.next_u64(), 0x6e78_9e6a_a1b9_65f4);
     }
 
     #[test]
-    fn below_stays_below() {
+    fn bounded_random_numbers_stay_below_the_bound() {
         let mut rng = Rng::new(7);
         assert!((0..10_000).all(|_| rng.below(13) < 13));
         assert_eq!(rng.below(0), 0);

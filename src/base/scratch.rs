@@ -1,24 +1,23 @@
-//! Short-lived bytes without an allocation each: pieces of a block that the thread fills.
+//! Allocates short-lived byte buffers as slices of a per-thread block.
 //!
-//! For what is gone within a commit or so, such as encoded rows on their way to the store. A piece keeps its whole block
-//! alive: what lives long has to be copied.
+//! Use it for data that lives for about one commit, such as encoded rows. A slice keeps its whole block alive, so long-lived data
+//! must be copied.
 
 use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
 
-/// Bytes of a block.
 const BLOCK: usize = 64 * 1024;
-/// Pieces that are expected to be larger get memory of their own.
+/// A buffer that is expected to be larger than this gets its own allocation.
 const LARGE: usize = 4 * 1024;
 
 thread_local! {
-    /// What is being written, and the block of the pieces before. Written apart, since a vector takes a byte at a time for
-    /// next to nothing.
+    /// The buffer being written, and the block that finished buffers are copied into. A `Vec` is much faster for appending single
+    /// bytes.
     static SCRATCH: RefCell<(Vec<u8>, BytesMut)> = RefCell::new((Vec::new(), BytesMut::new()));
 }
 
-/// What `write` appends to an empty buffer; `expect` is about how many bytes that will be.
+/// Returns the bytes that `write` appends to an empty buffer. `expect` is an estimate of their size.
 pub fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     if expect > LARGE {
         let mut piece = Vec::with_capacity(expect);
@@ -57,7 +56,7 @@ mod tests {
     use bytes::BufMut;
 
     #[test]
-    fn pieces_are_what_was_written_whatever_was_expected() {
+    fn buffers_hold_the_written_bytes_despite_a_wrong_size_estimate() {
         let pieces: Vec<Bytes> = (0..5_000usize)
             .map(|n| carve(n % 7 * 10, |out| out.put_bytes(n as u8, n % 300)))
             .collect();

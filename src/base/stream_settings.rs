@@ -2,28 +2,25 @@
 
 use std::ops::RangeInclusive;
 
-/// What a node is set to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
     /// How many entries an approximate trim removes at a time; 0 for no bound.
     pub block: u64,
-    /// The window of a new stream.
+    /// The default deduplication window of a new stream.
     pub window: IdempotencyWindow,
 }
 
 /// How much a stream remembers of its idempotent producers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyWindow {
-    /// For how long after the time in its id an entry is recognised.
+    /// How long a duplicate of an entry is detected, counted from the timestamp in its id.
     pub seconds: u64,
-    /// How many entries of each producer are.
+    /// The number of entries that are remembered per producer.
     pub size: u64,
 }
 
 impl IdempotencyWindow {
-    /// The valid `seconds`.
     pub const SECONDS: RangeInclusive<u64> = 1..=86_400;
-    /// The valid `size`.
     pub const SIZES: RangeInclusive<u64> = 1..=10_000;
 }
 

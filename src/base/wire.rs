@@ -13,7 +13,7 @@ pub trait Wire: Sized {
     /// Reads what [`Wire::encode`] wrote.
     fn decode(reader: &mut Reader) -> Decoded<Self>;
 
-    /// The value alone.
+    /// Encodes the value into a new buffer.
     fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::new();
         self.encode(&mut out);

@@ -10,7 +10,7 @@ use std::fmt::Display;
 pub struct Wording(pub &'static str);
 
 impl Wording {
-    /// The message, with `detail` in its place if it has one.
+    /// Returns the message with `detail` substituted for its `{}`, if it has one.
     pub fn with(self, detail: impl Display) -> String {
         match self.0.split_once("{}") {
             Some((before, after)) => format!("{before}{detail}{after}"),
@@ -18,7 +18,7 @@ impl Wording {
         }
     }
 
-    /// The detail of `text` if the whole of it is this message; empty if the message has none.
+    /// If `text` matches this template, returns the part that matches `{}`; empty for a template without one.
     pub fn detail_of(self, text: &str) -> Option<&str> {
         match self.0.split_once("{}") {
             Some((before, after)) => text.strip_prefix(before)?.strip_suffix(after),

@@ -1,5 +1,5 @@
-//! A cell: the content of a row, as a set of versions each with its dot; how deltas are applied to it and how two
-//! replicas' cells become one.
+//! A cell is the content of a row: a set of versions, each identified by a dot. This module applies changes to a cell and merges
+//! the cells of two replicas.
 
 use std::borrow::Cow;
 
@@ -19,16 +19,13 @@ use crate::base::invariant::enforce;
 /// One version of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// Its name.
     pub dot: Dot,
-    /// When it was written.
     pub stamp: Stamp,
-    /// What it says.
     pub payload: Payload,
 }
 
 impl Version {
-    /// A copy whose value keeps no buffer alive that it came in. A large value is most of its buffer, and is not copied.
+    /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
     pub fn detached(&self) -> Version {
         let mut version = self.clone();
         if let Some(Text::Whole(bytes)) = version.payload.text_mut()
@@ -54,27 +51,27 @@ impl Version {
     }
 }
 
-/// Appends a count, then each version.
+/// Encodes the number of versions, then each version.
 pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
     put_varint(out, versions.len() as u64);
     versions.iter().for_each(|version| version.put(out));
 }
 
-/// The texts of versions, each with its dot, to give them another form.
+/// Returns the dot and the mutable data of each version that holds a value.
 pub fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut Text)> {
     versions
         .iter_mut()
         .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
 }
 
-/// Reads what [`put_versions`] wrote.
+/// Decodes the output of [`put_versions`].
 pub fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C> {
     (0..reader.count()?)
         .map(|_| Version::read(reader))
         .collect()
 }
 
-/// The live versions of a row, ascending by dot. With a head row rides the summary of its key.
+/// The live versions of a row, sorted by dot. The cell of a key's head row also holds the key summary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cell {
     versions: SmallVec<[Version; 1]>,
@@ -84,25 +81,21 @@ pub struct Cell {
 /// What one command, or one repair, changes in a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowChange {
-    /// Versions that are new.
     pub new: SmallVec<[Version; 1]>,
     /// Dots that the change observed and replaced.
     pub superseded: SmallVec<[Dot; 2]>,
 }
 
 impl RowChange {
-    /// True when it changes nothing.
     pub fn is_empty(&self) -> bool {
         self.new.is_empty() && self.superseded.is_empty()
     }
 
-    /// Appends versions and dots.
     pub fn put(&self, out: &mut impl BufMut) {
         put_versions(out, &self.new);
         put_dots(out, &self.superseded);
     }
 
-    /// Reads what [`RowChange::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<RowChange> {
         Ok(RowChange {
             new: read_versions(reader)?,
@@ -111,19 +104,19 @@ impl RowChange {
     }
 }
 
-/// A replica's answer to "these are my dots of the row": what each side lacks.
+/// A replica's response to a peer that sent the dots of a row. It lists the versions that each side lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowAnswer {
-    /// For the asker: versions it did not name, and those of its dots that are superseded here.
+    /// The change for the requester to apply: the versions that it lacks, and those of its dots that are superseded on this
+    /// replica.
     pub change: RowChange,
-    /// Of the asker's dots, those that this replica has not seen: the asker may send them.
+    /// The requester's dots that this replica has not seen. The requester may send their versions.
     pub unseen: SmallVec<[Dot; 2]>,
-    /// Of a head row: the digest of all other rows of the key. Where it is another one, those are to be compared.
+    /// For a head row, the digest of the key's other rows. If the replicas' digests differ, those rows must be compared.
     pub digest: u128,
 }
 
 impl Cell {
-    /// A cell of these versions.
     pub fn of(versions: impl IntoIterator<Item = Version>) -> Cell {
         let mut cell = Cell::default();
         versions
@@ -132,7 +125,7 @@ impl Cell {
         cell
     }
 
-    /// Merges copies of a row, each with what its replica knew. A version stays unless one of the
+    /// Merges several replicas' copies of a row, each given with its replica's clock. A version is kept unless one of the
     /// replicas has seen it superseded.
     pub fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
         let stays = |version: &&Version| {
@@ -149,29 +142,28 @@ impl Cell {
         )
     }
 
-    /// True when no version is left: to other replicas the row is not there.
+    /// Returns true if the cell has no versions. Replication treats such a row as absent.
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
-    /// Prefetches the cell, which lies on several cache lines.
+    /// Prefetches the cell, which spans several CPU cache lines.
     pub fn touch(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
         seen ^ usize::from(self.summary.is_some())
     }
 
-    /// True when the row need not be stored.
+    /// Returns true if the cell has neither versions nor a key summary, so the row need not be stored.
     pub fn is_blank(&self) -> bool {
         self.versions.is_empty() && self.summary.is_none()
     }
 
-    /// What is known here of the key's collections, if this is a head row.
+    /// Returns the counts and digests of the key's collections, if this is the key's head row.
     pub fn summary(&self) -> Option<&KeySummary> {
         self.summary.as_deref()
     }
 
-    /// A copy of this cell with another key summary.
     pub fn with_summary(&self, summary: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
@@ -186,7 +178,7 @@ impl Cell {
         self.summary = summary.filter(|summary| !summary.is_empty());
     }
 
-    /// The range tombstones in this cell, with their dots.
+    /// Returns the range tombstones in this cell, with their dots.
     pub fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
@@ -196,7 +188,7 @@ impl Cell {
             })
     }
 
-    /// For a head row: the dots that it hides in the key's other rows. Nearly always none.
+    /// Returns the dots that this head row's range tombstones hide in the key's other rows. Nearly always `None`.
     pub fn hides(&self) -> Option<Cow<'_, Clock>> {
         let hidden = self
             .summary
@@ -212,7 +204,7 @@ impl Cell {
         }))
     }
 
-    /// For a head row: whether a clear of its collections still needs cleaning up.
+    /// Returns whether this head row records a deleted collection that still needs garbage collection.
     pub fn is_ended(&self) -> bool {
         self.summary
             .as_ref()
@@ -220,63 +212,58 @@ impl Cell {
             || self.hides().is_some()
     }
 
-    /// The versions, ascending by dot.
+    /// Returns the versions, sorted by dot.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// The versions that are whole values; several are siblings.
+    /// Returns the versions that hold a value. If there are several, they are siblings (concurrent writes).
     pub fn values(&self) -> impl Iterator<Item = &Version> {
         self.versions
             .iter()
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
-    /// The texts of its values.
     pub fn texts(&self) -> impl Iterator<Item = &Text> {
         self.versions.iter().filter_map(|it| it.payload.text())
     }
 
-    /// The texts, to give them another form.
     pub fn texts_mut(&mut self) -> impl Iterator<Item = &mut Text> {
         self.dots_and_texts_mut().map(|(_, text)| text)
     }
 
-    /// The texts, each with the dot of its version.
     pub fn dots_and_texts_mut(&mut self) -> impl Iterator<Item = (Dot, &mut Text)> {
         texts_of(&mut self.versions)
     }
 
-    /// The text of the version `dot`, if that is a value here.
+    /// Returns the data of version `dot`, if the cell has that version and it holds a value.
     pub fn text_of(&self, dot: Dot) -> Option<&Text> {
         let version = self.versions.iter().find(|version| version.dot == dot);
         version?.payload.text()
     }
 
-    /// Whether any of its texts is not whole.
+    /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
     pub fn has_large(&self) -> bool {
         self.texts().any(|text| text.large().is_some())
     }
 
-    /// The dots of the versions, ascending.
+    /// Returns the dots of the versions in ascending order.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.versions.iter().map(|version| version.dot)
     }
 
-    /// Whether the cell holds `dot`.
     pub fn holds(&self, dot: Dot) -> bool {
         self.dots().any(|held| held == dot)
     }
 
-    /// Whether the cell holds `dot` and no clear hides it.
+    /// Returns whether the cell holds `dot` and no range tombstone hides it.
     fn shows(&self, dot: Dot, known: Known<'_>) -> bool {
         self.holds(dot) && !known.clears(dot)
     }
 
-    /// Adds a version; one with the same dot is the same version.
+    /// Adds a version, unless the cell already has one with the same dot.
     pub fn insert(&mut self, version: Version) {
-        // Nearly always the only one: no search.
         match self
             .versions
             .binary_search_by_key(&version.dot, |held| held.dot)
@@ -286,7 +273,6 @@ impl Cell {
         }
     }
 
-    /// Takes a version out.
     pub fn remove(&mut self, dot: Dot) -> Option<Version> {
         let at = self
             .versions
@@ -295,13 +281,12 @@ impl Cell {
         Some(self.versions.remove(at))
     }
 
-    /// Lets go of the versions that `keep` refuses.
     pub fn retain(&mut self, mut keep: impl FnMut(&Version) -> bool) {
         self.versions.retain(|version| keep(version));
     }
 
-    /// Applies a change that came from elsewhere: idempotent, in any order. `clear` hides what a clear superseded (see
-    /// rule 2 (range tombstones)). Says whether the cell changed.
+    /// Applies a change from another replica, and returns whether the cell changed. The operation is idempotent and commutative.
+    /// Versions covered by `clear` are not inserted: see rule 2 (range tombstones).
     pub fn apply(&mut self, clock: &mut Clock, clear: Option<&Clock>, change: &RowChange) -> bool {
         let mut changed = false;
         for dot in &change.superseded {
@@ -318,10 +303,9 @@ impl Cell {
         changed
     }
 
-    /// Merges a peer's cell, given all that the peer knows: keep what both have, what is mine and
-    /// unknown to the peer, what is the peer's and unknown to me. What a clear hides at the peer
-    /// counts as gone there, swept or not. The caller joins the clocks once it has compared the
-    /// whole region (see rule 1 (clock join)).
+    /// Merges a peer's cell into this one. A version is kept if both sides have it, or if one side has it and the other has not
+    /// seen its dot. A version hidden by the peer's range tombstone counts as deleted there, even if it is not purged yet. The
+    /// caller joins the clocks after comparing the whole region: see rule 1 (clock join).
     pub fn merge(
         &mut self,
         clock: &mut Clock,
@@ -339,9 +323,9 @@ impl Cell {
         }
     }
 
-    /// Answers a peer that names the dots of its own cell: what it lacks, what of its is gone, what this side has not
-    /// seen. Applying the answer's change there and the [`Cell::reply`] here makes both cells equal. What a clear hides
-    /// is gone, swept or not.
+    /// Compares this cell with the dots of a peer's cell. Returns the versions that the peer lacks, its dots that are superseded
+    /// here, and its dots that this replica has not seen. The cells are equal once the peer applies the result and this replica
+    /// applies the peer's [`Cell::reply`]. Versions hidden by a range tombstone count as deleted.
     pub fn answer(&self, known: Known<'_>, theirs: &[Dot]) -> RowAnswer {
         let lacking = |mine: &&Version| !theirs.contains(&mine.dot) && !known.clears(mine.dot);
         let mut answer = RowAnswer {
@@ -362,8 +346,8 @@ impl Cell {
         answer
     }
 
-    /// What the asker sends back for an answer: the versions that the other side has not seen, and those of the answer
-    /// that are known here to be gone. `known` and the cell may be those of before or after applying the answer's change.
+    /// Builds the change to send back to the peer that sent `answer`: the versions that the peer has not seen, and the dots in
+    /// `answer` that are superseded here. May be called before or after applying `answer`.
     pub fn reply(&self, known: Known<'_>, answer: &RowAnswer) -> RowChange {
         let answered = answer.change.new.iter().map(|version| version.dot);
         let named = answered.chain(answer.unseen.iter().copied());
@@ -376,12 +360,12 @@ impl Cell {
         }
     }
 
-    /// Appends the cell as it is sent.
+    /// Encodes the cell for the network, without the key summary.
     pub fn put(&self, out: &mut impl BufMut) {
         put_versions(out, &self.versions);
     }
 
-    /// Appends the cell as it is stored.
+    /// Encodes the cell for storage, including the key summary.
     pub fn put_stored(&self, out: &mut impl BufMut) {
         enforce!(
             self.dots().is_sorted_by(|a, b| a < b),
@@ -393,7 +377,7 @@ impl Cell {
         }
     }
 
-    /// Reads all that [`Cell::put_stored`] wrote.
+    /// Decodes the output of [`Cell::put_stored`].
     pub fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::read(reader)?;
         if reader.remaining() > 0 {
@@ -402,7 +386,7 @@ impl Cell {
         Ok(cell)
     }
 
-    /// A shortcut of [`Cell::read_stored`] for the usual cell: one value without a deadline, which `keep` copies or shares.
+    /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `keep` copies or shares the value's bytes.
     #[inline(always)]
     pub fn read_plain(stored: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
@@ -419,7 +403,7 @@ impl Cell {
         })
     }
 
-    /// Reads what [`Cell::put`] wrote.
+    /// Decodes the output of [`Cell::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::default();
         for _ in 0..reader.count()? {
@@ -472,9 +456,9 @@ mod tests {
     }
 
     proptest! {
-        /// Each copy has seen some of ten versions, and of those some go.
+        /// Each replica has seen a random subset of ten versions, and has deleted some of them.
         #[test]
-        fn copies_make_what_they_would_have_made_one_after_the_other(
+        fn merging_all_copies_at_once_equals_merging_them_in_sequence(
             copies in prop::collection::vec((0u16..1024, 0u16..1024, 0u16..1024), 1..4),
         ) {
             let of = |bits: u16| (1..=10).filter(move |counter| bits >> (counter - 1) & 1 == 1);
@@ -492,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_puts_its_version_in_the_place_of_what_it_saw() {
+    fn applying_a_change_replaces_superseded_versions_and_is_idempotent() {
         let (mut cell, mut clock) = (cell([1, 2]), clock([1, 2]));
         assert!(cell.apply(&mut clock, None, &change(&[4], &[1, 3])));
         assert_eq!(cell.dots().collect::<Vec<_>>(), [dot(2), dot(4)]);
@@ -508,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_was_superseded_before_it_came_stays_out() {
+    fn a_version_superseded_before_it_arrives_is_not_inserted() {
         let mut cell = Cell::default();
         let mut clock = Clock::new();
         cell.apply(&mut clock, None, &change(&[2], &[1]));
@@ -517,14 +501,14 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_a_clear_covers_is_seen_but_stays_out() {
+    fn a_version_under_a_range_tombstone_is_marked_seen_but_not_inserted() {
         let (mut cell, mut known, clear) = (Cell::default(), Clock::new(), clock([1]));
         assert!(!cell.apply(&mut known, Some(&clear), &change(&[1], &[])));
         assert!(cell.is_empty() && known.contains(dot(1)));
     }
 
     #[test]
-    fn a_merge_keeps_what_both_have_and_what_the_other_has_not_seen() {
+    fn merge_keeps_common_and_concurrent_versions() {
         let (mut mine, mut known) = (cell([1, 2, 3]), clock([1, 2, 3, 4]));
         let (theirs, peer) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
         mine.merge(
@@ -536,13 +520,13 @@ mod tests {
                 clear: None,
             },
         );
-        // 2 is gone there, 4 is gone here, 3 is unknown there, 5 is new here.
+        // The peer deleted version 2 and has not seen 3. This replica deleted 4 and had not seen 5.
         assert_eq!(mine.dots().collect::<Vec<_>>(), [dot(1), dot(3), dot(5)]);
         assert!(known.contains(dot(5)));
     }
 
     #[test]
-    fn an_answer_says_what_is_lacking_what_is_gone_and_what_is_unseen() {
+    fn row_comparison_reports_missing_superseded_and_unseen_versions() {
         let (held, known) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
         let answer = held.answer(
             Known {
@@ -567,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_clear_hides_is_neither_answered_nor_merged() {
+    fn versions_under_a_peers_range_tombstone_are_neither_sent_nor_merged() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
         let peer = Known {
             clock: &known,
@@ -586,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_own_clear_hides_is_neither_taken_over_nor_replied() {
+    fn versions_under_a_local_range_tombstone_are_neither_merged_nor_sent() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
         let mut mine = Cell::default();
         let mut seen = Clock::new();
@@ -626,7 +610,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cell_survives_its_encoding(versions in proptest::collection::vec(any_version(), 0..5)) {
+        fn cell_encoding_round_trips(versions in proptest::collection::vec(any_version(), 0..5)) {
             let cell = Cell::of(versions);
             prop_assert!(cell.versions().is_sorted_by(|a, b| a.dot < b.dot));
             let mut out = Vec::new();
@@ -637,7 +621,7 @@ mod tests {
         }
 
         #[test]
-        fn a_change_survives_its_encoding(
+        fn row_change_encoding_round_trips(
             new in proptest::collection::vec(any_version(), 0..4),
             superseded in proptest::collection::vec(any_dot(), 0..4),
         ) {
@@ -650,14 +634,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_to_a_cell_and_a_change_or_an_error(raw: Vec<u8>) {
+        fn decoding_random_bytes_as_a_cell_or_change_does_not_panic(raw: Vec<u8>) {
             let _ = Cell::read(&mut Reader::new(raw.clone().into()));
             let _ = RowChange::read(&mut Reader::new(raw.into()));
         }
     }
 
     #[test]
-    fn one_dot_is_one_version_whatever_comes_under_its_name() {
+    fn inserting_a_version_with_a_duplicate_dot_is_ignored() {
         let mut cell = cell([1]);
         cell.insert(Version {
             payload: Payload::Share(CounterShare::of(None, 1)),

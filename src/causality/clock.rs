@@ -1,5 +1,5 @@
-//! A clock: the set of dots whose effects a replica has, per actor as intervals. Nearly always one interval each: gaps
-//! come from lost messages and from leases that a crash left unused.
+//! A clock is the set of dots that a replica has seen, stored as counter intervals per actor. Most actors have one interval. Gaps
+//! come from lost messages, and from reserved counters that a crash left unused.
 
 use bytes::BufMut;
 use smallvec::SmallVec;
@@ -9,38 +9,35 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 use crate::base::invariant::{check, enforce};
 
-/// Inclusive, ascending, neither touching nor overlapping.
+/// Inclusive counter ranges in ascending order, neither adjacent nor overlapping.
 type Intervals = SmallVec<[(u64, u64); 1]>;
 
-/// A set of dots.
+/// A set of dots (write ids): a version vector that may have gaps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clock {
     actors: Vec<(ActorId, Intervals)>,
 }
 
 impl Clock {
-    /// The empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// True when no dot is in.
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()
     }
 
-    /// Whether `dot` is in.
     pub fn contains(&self, dot: Dot) -> bool {
         self.intervals(dot.actor)
             .is_some_and(|intervals| holds(intervals, dot.counter, dot.counter))
     }
 
-    /// Adds a dot; says whether it was new.
+    /// Adds a dot, and returns whether it was new.
     pub fn add(&mut self, dot: Dot) -> bool {
         self.add_interval(dot.actor, dot.counter, dot.counter)
     }
 
-    /// Adds every counter of `low..=high`; says whether any was new.
+    /// Adds every counter in `low..=high`, and returns whether any was new.
     pub fn add_interval(&mut self, actor: ActorId, low: u64, high: u64) -> bool {
         if low > high {
             return false;
@@ -55,7 +52,7 @@ impl Clock {
         insert(&mut self.actors[at].1, low, high)
     }
 
-    /// Adds all of `other`.
+    /// Adds every dot of `other` (set union).
     pub fn join(&mut self, other: &Clock) {
         for (actor, intervals) in &other.actors {
             match self.actors.iter_mut().find(|(id, _)| id == actor) {
@@ -68,7 +65,7 @@ impl Clock {
         check!(self.covers(other), "a join has left out dots");
     }
 
-    /// Its dots that are not in `other`.
+    /// Returns the dots of this clock that are not in `other`.
     pub fn without(&self, other: &Clock) -> Clock {
         let mut left = Clock::new();
         for (actor, intervals) in &self.actors {
@@ -92,7 +89,7 @@ impl Clock {
         left
     }
 
-    /// Whether every dot of `other` is in.
+    /// Returns whether this clock contains every dot of `other`.
     pub fn covers(&self, other: &Clock) -> bool {
         other.actors.iter().all(|(actor, theirs)| {
             let Some(mine) = self.intervals(*actor) else {
@@ -102,7 +99,7 @@ impl Clock {
         })
     }
 
-    /// Whether every dot of `other` that `actor` gave up to `counter` is in.
+    /// Returns whether this clock contains every dot of `other` that `actor` issued up to `counter`.
     pub fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
         let theirs = other
             .intervals(actor)
@@ -115,14 +112,14 @@ impl Clock {
             .all(|(low, high)| mine.is_some_and(|mine| holds(mine, low, high)))
     }
 
-    /// The highest counter of `actor` that is in; 0 if none is.
+    /// Returns the highest counter of `actor` in this clock, or 0.
     pub fn highest(&self, actor: ActorId) -> u64 {
         self.intervals(actor)
             .and_then(|intervals| intervals.last())
             .map_or(0, |(_, high)| *high)
     }
 
-    /// Whether any counter of `actor` from `first` to `last` is in.
+    /// Returns whether the clock contains any counter of `actor` in `first..=last`.
     pub fn touches(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
         first <= last
@@ -131,14 +128,14 @@ impl Clock {
                 .is_some_and(|intervals| intervals.iter().any(meets))
     }
 
-    /// Every actor with its intervals, ascending.
+    /// Iterates over the actors and their intervals in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (ActorId, &[(u64, u64)])> {
         self.actors
             .iter()
             .map(|(actor, intervals)| (*actor, intervals.as_slice()))
     }
 
-    /// How many intervals there are: the size of the clock.
+    /// Returns the total number of intervals, a measure of the clock's size.
     pub fn len_intervals(&self) -> usize {
         self.actors
             .iter()
@@ -147,20 +144,20 @@ impl Clock {
     }
 
     fn intervals(&self, actor: ActorId) -> Option<&Intervals> {
-        // Clocks name a handful of actors: a walk beats a search.
+        // A clock has few actors, so a linear search is faster than a binary one.
         self.actors
             .iter()
             .find(|(id, _)| *id == actor)
             .map(|(_, intervals)| intervals)
     }
 
-    /// Appends the clock: per actor its id and its intervals as differences.
+    /// Encodes each actor's id and its delta-encoded intervals.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.actors.len() as u64);
         for (actor, intervals) in &self.actors {
             out.put_u64(actor.0);
             put_varint(out, intervals.len() as u64);
-            // Anything else could not be read again.
+            // Intervals that are out of order could not be decoded.
             enforce!(
                 is_in_order(intervals),
                 "the intervals of actor {actor} are out of order"
@@ -174,7 +171,7 @@ impl Clock {
         }
     }
 
-    /// Reads what [`Clock::put`] wrote; refuses what it never writes.
+    /// Decodes the output of [`Clock::put`]. Rejects actors or intervals that are out of order.
     pub fn read(reader: &mut Reader) -> Decoded<Clock> {
         let mut clock = Clock::new();
         for _ in 0..reader.count()? {
@@ -188,7 +185,7 @@ impl Clock {
     }
 }
 
-/// Whether there are intervals, and they ascend without touching.
+/// Returns whether the list is non-empty and ascending, with a gap between any two intervals.
 fn is_in_order(intervals: &[(u64, u64)]) -> bool {
     !intervals.is_empty()
         && intervals.iter().all(|(low, high)| low <= high)
@@ -228,13 +225,13 @@ impl FromIterator<Dot> for Clock {
     }
 }
 
-/// So many intervals are added one by one, each where it belongs; more are merged in one go.
+/// A join inserts up to this many intervals one by one. Longer lists are merged in one pass.
 const FEW: usize = 8;
 
-/// Whether one of these intervals holds all of `low..=high`. A clock may have as many as there are rows: while a large collection is
-/// pulled its dots come in any order, and a clearing of that moment keeps them so.
+/// Returns whether one interval contains all of `low..=high`. Uses binary search because a clock can have one interval per row:
+/// the dots of a large collection arrive in any order during a sync, and a range tombstone written at that time keeps the gaps.
 fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
-    // The last interval is where nearly every question ends.
+    // Nearly every lookup falls in the last interval.
     let last = intervals.last().filter(|(from, _)| *from <= low);
     let holding = last.or_else(|| {
         intervals.get(
@@ -246,7 +243,7 @@ fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     holding.is_some_and(|(_, to)| high <= *to)
 }
 
-/// All of two lists of intervals.
+/// Returns the union of two interval lists.
 fn merged(one: &Intervals, other: &Intervals) -> Intervals {
     let mut all = Intervals::new();
     let mut one = one.iter().peekable();
@@ -262,9 +259,9 @@ fn merged(one: &Intervals, other: &Intervals) -> Intervals {
     }
 }
 
-/// Adds `low..=high` to ascending intervals, joining what touches. True when something was new.
+/// Inserts `low..=high`, merging adjacent and overlapping intervals. Returns whether any counter was new.
 fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
-    // The next dot of an actor is the common case.
+    // Fast path: the new counter usually follows the last interval.
     match intervals.last_mut() {
         None => {
             intervals.push((low, high));
@@ -298,32 +295,32 @@ fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
     new
 }
 
-/// What a replica knows of a row: its clock, and the context of a clear that it keeps until the clock covers it and the
-/// rows that it hides are gone (see rule 2 (range tombstones)): let go earlier, rows not swept yet would show again.
-/// Every question "have I seen this dot" goes through here.
+/// The dots that a replica has seen: its clock plus its range tombstone. Every "has this dot been seen" check uses this type. The
+/// tombstone is kept until the clock covers it and the hidden rows are purged; otherwise those rows would reappear. See rule 2
+/// (range tombstones).
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
     /// The region's clock.
     pub clock: &'a Clock,
-    /// The context of a clear that hides rows, if one is kept.
+    /// The dots deleted by a range tombstone, if there is one.
     pub clear: Option<&'a Clock>,
 }
 
 impl Known<'_> {
-    /// Whether the dot's effect is here, or is known to be superseded.
+    /// Returns whether the replica has seen the dot or a range tombstone covers it.
     pub fn contains(&self, dot: Dot) -> bool {
         self.clock.contains(dot) || self.clears(dot)
     }
 
-    /// Whether a clear superseded the dot.
+    /// Returns whether the range tombstone covers the dot.
     pub fn clears(&self, dot: Dot) -> bool {
         self.clear.is_some_and(|clear| clear.contains(dot))
     }
 }
 
-/// Whether a clear with context `clear` hides every version of its key that a replica with `clock` (as it was before
-/// the clear and what came with it) can hold. Only then may digest and count of the key be set to zero unread; else some
-/// version may outlive the clear, and the key must be scanned before either is used (see rule 9 (digests)).
+/// Returns whether the range tombstone `clear` hides every version that a replica can hold. `clock` is the replica's clock before
+/// the tombstone's delta. If true, the key's digest and count can be reset without reading its rows. Otherwise a version may
+/// survive, and the key must be scanned first: see rule 9 (digests).
 pub fn clear_hides_all(clock: &Clock, clear: &Clock) -> bool {
     clear.covers(clock)
 }
@@ -362,7 +359,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_clock_is_the_set_of_its_dots(a in dots(), b in dots()) {
+        fn clock_operations_match_a_reference_set(a in dots(), b in dots()) {
             let (mut one, mut one_set) = model(&a);
             let (two, two_set) = model(&b);
             for actor in 0..3 {
@@ -392,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn a_clock_survives_its_encoding(a in dots()) {
+        fn clock_encoding_round_trips(a in dots()) {
             let (clock, _) = model(&a);
             let mut out = Vec::new();
             clock.put(&mut out);
@@ -407,7 +404,7 @@ mod tests {
         }
 
         #[test]
-        fn only_what_a_clock_writes_is_read_as_one(parts in proptest::collection::vec((0u8..3, proptest::collection::vec((0u8..4, 0u8..3), 0..4)), 0..4)) {
+        fn a_decoded_clock_encodes_to_the_same_bytes(parts in proptest::collection::vec((0u8..3, proptest::collection::vec((0u8..4, 0u8..3), 0..4)), 0..4)) {
             let mut raw = vec![parts.len() as u8];
             for (actor, intervals) in &parts {
                 raw.extend(u64::from(*actor).to_be_bytes());
@@ -423,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clear_hides_all_only_where_it_covers_everything_known() {
+    fn a_range_tombstone_hides_all_versions_only_if_it_covers_the_clock() {
         let clear: Clock = [dot(1, 1), dot(1, 2), dot(2, 1)].into_iter().collect();
         assert!(clear_hides_all(&Clock::new(), &clear));
         assert!(clear_hides_all(
@@ -437,9 +434,9 @@ mod tests {
         assert!(!clear_hides_all(&[dot(3, 1)].into_iter().collect(), &clear));
     }
 
-    /// With a look at every interval for each question this would take minutes.
+    /// This test would take minutes if each lookup scanned all intervals.
     #[test]
-    fn a_clock_may_have_as_many_holes_as_there_are_rows() {
+    fn clock_operations_handle_300_000_gaps() {
         const ROWS: u64 = 300_000;
         let odd: Clock = (0..ROWS).map(|n| dot(1, 2 * n + 1)).collect();
         let mut even: Clock = (1..ROWS).map(|n| dot(1, 2 * n)).collect();
@@ -455,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_counter_has_its_place() {
+    fn clock_handles_the_maximum_counter_without_overflow() {
         let mut clock: Clock = [dot(1, u64::MAX), dot(1, u64::MAX - 2), dot(1, 0)]
             .into_iter()
             .collect();

@@ -1,8 +1,8 @@
-//! A context: the dots that a client has seen, as text that it gives back with PUT or DEL.
+//! A causal context lists the dots that a client has read. The client receives it as text and passes it back with PUT or DEL.
 //!
-//! Authenticated (see rule 8 (client contexts)), because a forged dot with a huge counter would swallow all later
-//! writes of its actor: the one attack peculiar to this design. The tag covers cluster, database, key and dots; a
-//! context of another key, database or cluster is refused.
+//! Contexts are authenticated, because a forged dot with a huge counter would suppress later writes of its actor: see rule 8
+//! (client contexts). The MAC covers cluster, database, key and dots, so a context for another key, database or cluster is
+//! rejected.
 
 use bytes::Bytes;
 
@@ -18,12 +18,12 @@ const FORMAT: u8 = 1;
 const FORMAT_OF_COLLECTION: u8 = 2;
 const TAG_BYTES: usize = 16;
 
-/// The key that authenticates contexts: one for the cluster, never shown.
+/// The secret, cluster-wide MAC key for client contexts.
 #[derive(Clone)]
 pub struct ContextKey([u8; 32]);
 
 impl ContextKey {
-    /// Derives it from the cluster's secret.
+    /// Derives the key from the cluster secret.
     pub fn derive(secret: &[u8]) -> Self {
         ContextKey(blake3::derive_key(
             "redynamo 2026-11 client context",
@@ -32,39 +32,37 @@ impl ContextKey {
     }
 }
 
-/// What seals and opens the contexts of one cluster.
+/// The cluster id and MAC key used to sign and verify client contexts.
 #[derive(Clone)]
 pub struct Sealer {
-    /// The cluster that contexts are given for.
     pub cluster: ClusterId,
-    /// What authenticates them.
     pub key: ContextKey,
 }
 
 /// Why a context was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// Not something this program ever gave out.
+    /// The text is not a valid encoding of a context.
     #[error("malformed context")]
     Malformed,
-    /// Given out for another key, database or cluster, or changed since.
+    /// The context was issued for another key, database or cluster, or was modified.
     #[error("context was not given for this key")]
     Foreign,
 }
 
-/// What a client has seen of a key.
+/// The versions of a key that a client has read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
-    /// Dots of all versions it saw.
+    /// The dots of the versions that the client read.
     pub dots: Vec<Dot>,
-    /// Sums of the counter shares it saw.
+    /// The per-actor counter sums that the client read.
     pub seen: Seen,
-    /// Of a key with collections: all that was known of the region. What of the key's rows it names has been seen.
+    /// For a collection, the region's clock at the time of the read. The client has seen every element version that it covers.
     pub clear: Option<Clock>,
 }
 
 impl Context {
-    /// The context of having read `versions`.
+    /// Returns the context of a client that has read `versions`.
     pub fn of(versions: &[Version]) -> Context {
         let mut seen = seen_over(versions.iter());
         for version in versions {
@@ -82,7 +80,7 @@ impl Context {
         }
     }
 
-    /// As text for a client: lower-case hex.
+    /// Signs the context and encodes it as lower-case hex for the client.
     pub fn seal(&self, sealer: &Sealer, db: Db, name: &[u8]) -> String {
         let mut out = self.body();
         let tag = tag(sealer, db, name, &out);
@@ -90,7 +88,7 @@ impl Context {
         to_hex(&out)
     }
 
-    /// What a client gave back, if it is ours and was given for this key.
+    /// Decodes a context from a client, and verifies that this cluster issued it for this key.
     pub fn open(
         text: &[u8],
         sealer: &Sealer,
@@ -104,7 +102,7 @@ impl Context {
             .filter(|at| *at > 0)
             .ok_or(ContextError::Malformed)?;
         let (body, given) = raw.split_at(split);
-        // blake3's own comparison takes the same time wherever the first difference lies.
+        // `blake3::Hash` compares in constant time.
         let expected = blake3::Hash::from_bytes(padded(&tag(sealer, db, name, body)));
         if expected != blake3::Hash::from_bytes(padded(given)) {
             return Err(ContextError::Foreign);
@@ -112,7 +110,7 @@ impl Context {
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
     }
 
-    /// The bytes that a seal authenticates.
+    /// Returns the encoded context, without the MAC.
     pub fn body(&self) -> Vec<u8> {
         let mut out = vec![if self.clear.is_some() {
             FORMAT_OF_COLLECTION
@@ -125,7 +123,7 @@ impl Context {
         out
     }
 
-    /// Reads what [`Context::body`] wrote. Only [`Context::open`] knows whether it is ours.
+    /// Decodes the output of [`Context::body`]. Only [`Context::open`] verifies the MAC.
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
@@ -206,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_comes_back_as_it_was_given() {
+    fn a_signed_context_round_trips() {
         let text = sample().seal(&sealer(5, b"secret"), Db(0), b"k");
         assert_eq!(
             Context::open(text.as_bytes(), &sealer(5, b"secret"), Db(0), b"k"),
@@ -215,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_of_another_key_database_cluster_or_secret_is_foreign() {
+    fn a_context_for_another_key_database_cluster_or_secret_is_rejected() {
         let ours = sealer(5, b"secret");
         let text = sample().seal(&ours, Db(0), b"k");
         let open =

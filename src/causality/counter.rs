@@ -1,13 +1,13 @@
 //! Rule 3 (counters): every increment counts once, also against a concurrent SET or DEL.
 //!
-//! An actor's increments form a *share*: a version whose sum it raises while it holds that version live. SET, DEL and PUT
-//! note the sums they replace, so that a share which went on elsewhere counts only for what came after.
+//! An actor's increments form a *share*: a running sum that the actor updates as long as its version is live. SET, DEL and PUT
+//! record the sums that they replace. If another node extends the share concurrently, only the later increments count.
 //!
-//! `value = base + Σ over shares (sum − latest seen sum)`, where of several live versions of a share the highest dot
-//! counts, and a version that the seen dot covers counts nothing.
+//! `value = base + Σ over shares (sum − latest recorded sum)`. If a share has several live versions, the highest dot counts. A
+//! version at or before the recorded dot contributes nothing.
 //!
-//! With one coordinator per key, SET and DEL leave nothing behind. What they record of other actors' shares (a counter tombstone, or a
-//! value's `seen`) is never collected.
+//! With one coordinator per key, SET and DEL leave no metadata. Their records of other actors' shares (a counter tombstone, or a
+//! value's `seen`) are never garbage-collected.
 
 use bytes::BufMut;
 use smallvec::SmallVec;
@@ -17,8 +17,8 @@ use super::dot::Dot;
 use super::payload::{CounterShare, Payload};
 use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 
-/// Sums of shares that a version replaced: share → counter of the dot that had the sum, and the sum. Shares are named by the
-/// dot that began them, whose actor gave every later dot of the share.
+/// The counter sums that a write replaced. Maps each counter share to the last dot counter and sum that the write saw. A share is
+/// identified by its first dot, and all its dots come from one actor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
     #[expect(
@@ -29,18 +29,17 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// True when no share was seen.
     pub fn is_empty(&self) -> bool {
         self.shares.is_none()
     }
 
-    /// Share, counter, sum; ascending by share.
+    /// Iterates over `(share id, dot counter, sum)`, sorted by share id.
     pub fn iter(&self) -> impl Iterator<Item = &(Dot, u64, i128)> {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
 
-    /// Remembers that `share` stood at `sum` with the dot `counter`. The later dot wins, never the larger sum: a share that
-    /// was decremented is later and smaller.
+    /// Records that `share` had the value `sum` at dot `counter`. The later dot wins, not the larger sum, because a decrement
+    /// lowers the sum.
     pub fn note(&mut self, share: Dot, counter: u64, sum: i128) {
         let shares = self.shares.get_or_insert_default();
         match shares.binary_search_by_key(&share, |(name, ..)| *name) {
@@ -50,21 +49,20 @@ impl Seen {
         }
     }
 
-    /// Merges what another version has seen.
+    /// Adds the records of `other`, keeping the later one for each share.
     pub fn merge(&mut self, other: &Seen) {
         other
             .iter()
             .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
     }
 
-    /// What was seen of `share`: counter and sum.
+    /// Returns the recorded dot counter and sum of `share`.
     pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)
             .map(|(_, counter, sum)| (*counter, *sum))
     }
 
-    /// Lets go of what `keep` does not ask for.
     pub fn retain(&mut self, mut keep: impl FnMut(Dot) -> bool) {
         if let Some(shares) = &mut self.shares {
             shares.retain(|(share, ..)| keep(*share));
@@ -74,7 +72,7 @@ impl Seen {
         }
     }
 
-    /// Appends a count, then share, counter and sum of each.
+    /// Encodes the number of records, then each share id, counter and sum.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.iter().count() as u64);
         for (share, counter, sum) in self.iter() {
@@ -84,7 +82,7 @@ impl Seen {
         }
     }
 
-    /// Reads what [`Seen::put`] wrote.
+    /// Decodes the output of [`Seen::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Seen> {
         let mut seen = Seen::default();
         for _ in 0..reader.count()? {
@@ -94,7 +92,7 @@ impl Seen {
     }
 }
 
-/// The share that a version belongs to, if it is one of a share.
+/// Returns the id and state of the counter share that `version` holds, if any.
 pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     match &version.payload {
         Payload::Share(share) => Some((share.first.unwrap_or(version.dot), share)),
@@ -102,7 +100,7 @@ pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     }
 }
 
-/// What a version remembers of shares, if anything.
+/// Returns the replaced counter sums that `version` records, if any.
 pub fn seen_in(version: &Version) -> Option<&Seen> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
@@ -112,7 +110,8 @@ pub fn seen_in(version: &Version) -> Option<&Seen> {
     Some(seen).filter(|seen| !seen.is_empty())
 }
 
-/// What a write that replaces `versions` must remember: their own sums and all that they had seen.
+/// Returns the counter sums that a write must record when it replaces `versions`: their current sums, and the sums that they had
+/// recorded.
 pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone) -> Seen {
     let mut seen = seen_over(versions.clone());
     for version in versions {
@@ -123,7 +122,7 @@ pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone
     seen
 }
 
-/// What the values and counter tombstones among `versions` have seen, together.
+/// Merges the replaced counter sums recorded by the values and counter tombstones in `versions`.
 pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     let mut seen = Seen::default();
     versions
@@ -132,19 +131,19 @@ pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     seen
 }
 
-/// What the live shares among `shares` add to the base, given what all live values and counter tombstones have `seen`; none when no share
-/// counts, so that a key of nothing but spent shares is absent.
+/// Returns the amount that `shares` add to the counter's base value, less the replaced sums in `seen`. Returns `None` if all
+/// shares were fully replaced, so that a key with only such shares is absent.
 pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option<i128> {
     let mut total = None;
     for (sum, replaced) in counted(shares, seen) {
-        // Saturating, because a peer's bytes are not to be trusted with a panic; increments cannot come near.
+        // Saturate so that invalid data from a peer cannot cause a panic. Real increments never reach the limit.
         let added = sum.saturating_sub(replaced.unwrap_or(0));
         total = Some(added.saturating_add(total.unwrap_or(0)));
     }
     total
 }
 
-/// The shares that count, in the order of their dots: what each has added up to, and what of that had been replaced.
+/// Returns the current sum and the already replaced sum of each share that contributes to the counter, in dot order.
 pub fn counted<'a>(
     shares: impl Iterator<Item = &'a Version>,
     seen: &Seen,
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_add_up_and_without_one_that_counts_there_is_no_total() {
+    fn counter_total_is_the_sum_of_its_shares_or_none_without_shares() {
         let none = Seen::default();
         assert_eq!(total([].iter(), &none), None);
         assert_eq!(total([share(1, None, 0)].iter(), &none), Some(0));
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_versions_of_a_share_the_last_counts_in_whatever_order_they_lie() {
+    fn the_latest_version_of_a_counter_share_wins_in_any_order() {
         let versions = [
             share(3, Some(1), 9),
             share(1, None, 5),
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_counts_no_more_and_what_came_after_does() {
+    fn counter_total_excludes_overwritten_increments_and_includes_later_ones() {
         assert_eq!(
             total([share(5, Some(1), 9)].iter(), &seen(&[(1, 3, 4)])),
             Some(5)
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_sums_the_later_is_remembered_not_the_larger() {
+    fn merging_recorded_sums_keeps_the_later_not_the_larger() {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
         assert_eq!(
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn who_replaces_versions_remembers_their_sums_and_all_that_they_had_seen() {
+    fn overwriting_a_counter_records_its_current_and_previously_replaced_sums() {
         let versions = [
             value(5, seen(&[(1, 3, 4)])),
             version(
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_is_named_by_its_first_dot() {
+    fn a_counter_share_is_identified_by_its_first_write() {
         assert_eq!(
             share_of(&share(4, None, 1)).map(|(name, _)| name),
             Some(dot(4))
@@ -316,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_let_go_is_as_if_never_seen() {
+    fn removing_all_recorded_sums_restores_the_empty_state() {
         let mut seen = seen(&[(1, 1, 1), (2, 2, 2)]);
         seen.retain(|share| share == dot(2));
         assert_eq!(seen.iter().count(), 1);
@@ -329,7 +328,7 @@ mod tests {
         proptest::collection::vec((any_dot(), 1u64..20), 0..12)
     }
 
-    /// A share has one sum at each of its dots.
+    /// Builds a `Seen` whose sums are derived from the dot counters, so that equal dots have equal sums.
     fn noted(notes: &[(Dot, u64)]) -> Seen {
         let mut seen = Seen::default();
         notes.iter().for_each(|(share, counter)| {
@@ -340,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_what_was_seen_is_noting_it_all_in_any_order(a in notes(), b in notes()) {
+        fn merging_recorded_sums_is_commutative_and_idempotent(a in notes(), b in notes()) {
             let (mut one, mut other) = (noted(&a), noted(&b));
             let both = noted(&[b, a].concat());
             let before = one.clone();
@@ -353,7 +352,7 @@ mod tests {
         }
 
         #[test]
-        fn what_was_seen_survives_its_encoding(a in notes()) {
+        fn encoding_of_recorded_sums_round_trips(a in notes()) {
             let seen = noted(&a);
             let mut out = Vec::new();
             seen.put(&mut out);

@@ -1,4 +1,4 @@
-//! A dot: the name of one row change.
+//! A dot is the unique id of one change to a row.
 
 use std::fmt;
 
@@ -13,23 +13,22 @@ use crate::base::id::ActorId;
 pub struct Dot {
     /// The actor that made the change.
     pub actor: ActorId,
-    /// Its place in that actor's sequence for the region.
+    /// The actor's sequence number for this change within the region.
     pub counter: u64,
 }
 
 impl Dot {
-    /// The dot `counter` of `actor`.
     pub fn new(actor: ActorId, counter: u64) -> Self {
         Dot { actor, counter }
     }
 
-    /// Appends actor (8 bytes) and counter (varint).
+    /// Encodes the actor (8 bytes) and the counter (varint).
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.actor.0);
         put_varint(out, self.counter);
     }
 
-    /// Reads what [`Dot::put`] wrote.
+    /// Decodes the output of [`Dot::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Dot> {
         Ok(Dot {
             actor: ActorId(reader.u64()?),
@@ -44,13 +43,13 @@ impl fmt::Display for Dot {
     }
 }
 
-/// Appends a count, then each dot.
+/// Encodes the number of dots, then each dot.
 pub fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
     put_varint(out, dots.len() as u64);
     dots.iter().for_each(|dot| dot.put(out));
 }
 
-/// Reads what [`put_dots`] wrote.
+/// Decodes the output of [`put_dots`].
 pub fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
     (0..reader.count()?).map(|_| Dot::read(reader)).collect()
 }

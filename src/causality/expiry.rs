@@ -1,8 +1,8 @@
-//! Rule 10 (expiry): clocks decide nothing but on which side of a deadline a write fell.
+//! Expiry of values and keys. Wall clocks decide only whether a write came before or after a deadline: see rule 10 (expiry).
 //!
-//! A SET's deadline is part of its own version. EXPIRE and PERSIST write a version of their own that names the
-//! generations it saw and binds to those only; of several the longest wins and "none" beats all. An expiry hides only
-//! versions stamped at or before its deadline.
+//! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
+//! they saw, identified by [`generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
+//! expiry hides only versions stamped at or before its deadline.
 
 use super::cell::Version;
 use super::dot::Dot;
@@ -10,12 +10,11 @@ use super::hlc::Stamp;
 use super::payload::{Expiry, Payload, Value};
 use crate::base::id::ActorId;
 
-/// When something ends. Ordered: a later deadline is greater and [`Deadline::Never`] is the greatest.
+/// An expiry time. A later deadline compares greater, and [`Deadline::Never`] is the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Deadline {
-    /// At this time, in milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     At(u64),
-    /// It does not end.
     Never,
 }
 
@@ -26,7 +25,6 @@ impl From<Option<u64>> for Deadline {
 }
 
 impl Deadline {
-    /// The time, if it ends.
     pub fn ms(self) -> Option<u64> {
         match self {
             Deadline::At(ms) => Some(ms),
@@ -34,21 +32,20 @@ impl Deadline {
         }
     }
 
-    /// Whether it has passed at `now` for something written at `stamp`. It passes with the end of
-    /// its millisecond, as in Redis: so a write made after that is stamped after it and is not
-    /// hidden.
+    /// Returns whether a version written at `stamp` has expired at `now`. As in Redis, a deadline passes at the end of its
+    /// millisecond, so a later write has a later stamp and stays visible.
     pub fn hides(self, stamp: Stamp, now: u64) -> bool {
         matches!(self, Deadline::At(ms) if ms < now && stamp.ms() <= ms)
     }
 }
 
-/// Stands among an expiry's generations for the key as a whole.
+/// A sentinel in `Expiry::generations` that makes the expiry apply to the whole key.
 pub const WHOLE: Dot = Dot {
     actor: ActorId(0),
     counter: 0,
 };
 
-/// The deadline of what has no generations of its own: a collection, a counter without a base.
+/// Returns the key-level deadline, which applies to collections and to counters without a base value.
 pub fn of_whole(row: &[Version]) -> Deadline {
     let binds =
         |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE);
@@ -59,12 +56,12 @@ pub fn of_whole(row: &[Version]) -> Deadline {
         .unwrap_or(Deadline::Never)
 }
 
-/// The generation of a value: the write that last reset its time to live.
+/// Returns a value's generation: the dot of the write that last reset its time to live.
 pub fn generation(version: &Version, value: &Value) -> Dot {
     value.generation.unwrap_or(version.dot)
 }
 
-/// The deadline of a value, given all versions of its row.
+/// Returns the effective deadline of a value, given all versions of its row.
 pub fn of_value(version: &Version, value: &Value, row: &[Version]) -> Deadline {
     let generation = generation(version, value);
     expiries(row)
@@ -74,8 +71,8 @@ pub fn of_value(version: &Version, value: &Value, row: &[Version]) -> Deadline {
         .unwrap_or_else(|| value.deadline.into())
 }
 
-/// The deadline of a key as a whole: that of its longest-lived value, else what binds to the key
-/// itself. Counter shares live and end with it.
+/// Returns the latest deadline among the key's values, or the key-level deadline if there is no value. Counter shares expire at
+/// this time.
 pub fn of_key(row: &[Version]) -> Deadline {
     let values = row.iter().filter_map(|version| match &version.payload {
         Payload::Value(value) => Some(of_value(version, value, row)),
@@ -129,7 +126,7 @@ mod tests {
         )
     }
 
-    /// The deadline of the value that comes first in its row.
+    /// Returns the deadline of the first value in `row`.
     fn of_first(row: &[Version]) -> Deadline {
         match &row[0].payload {
             Payload::Value(value) => of_value(&row[0], value, row),
@@ -138,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_when_it_says_unless_an_expiry_names_its_generation() {
+    fn expire_overrides_the_deadline_only_of_values_that_it_saw() {
         assert_eq!(of_first(&[value(1, Some(50), None)]), Deadline::At(50));
         assert_eq!(
             of_first(&[value(1, Some(50), None), expiry(2, Some(20), &[1])]),
@@ -163,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_expiries_the_longest_wins_and_none_beats_all() {
+    fn the_latest_concurrent_deadline_wins_and_persist_beats_any_deadline() {
         let row = [
             value(1, None, None),
             expiry(2, Some(20), &[1]),
@@ -179,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_lives_as_long_as_its_longest_lived_value_else_as_its_own_expiry_says() {
+    fn key_deadline_is_the_latest_value_deadline_or_else_the_key_level_expiry() {
         assert_eq!(
             of_key(&[value(1, Some(50), None), value(2, Some(20), None)]),
             Deadline::At(50)
@@ -200,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_hides_what_was_written_by_then_once_it_has_passed() {
+    fn a_passed_deadline_hides_only_versions_written_at_or_before_it() {
         let deadline = Deadline::At(100);
         assert!(!deadline.hides(Stamp::at(50), 100));
         assert!(deadline.hides(Stamp::at(50), 101));

@@ -1,5 +1,5 @@
-//! Hybrid logical clock: wall time that never runs backwards. It orders siblings for plain reads and decides on which
-//! side of a deadline a write fell; it decides nothing else (Kulkarni et al. 2014).
+//! Hybrid logical clock (Kulkarni et al. 2014): wall time that never runs backwards. It is used only to pick the sibling that a
+//! plain read returns, and to decide whether a write came before or after a deadline.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,55 +8,53 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// The first stamp of a millisecond.
+    /// Returns the first stamp in millisecond `ms`.
     pub fn at(ms: u64) -> Stamp {
         Stamp(ms << 16)
     }
 
-    /// The last stamp of a millisecond.
+    /// Returns the last stamp in millisecond `ms`.
     pub fn last_in(ms: u64) -> Stamp {
         Stamp(ms << 16 | 0xffff)
     }
 
-    /// The next greater stamp.
     pub fn next(self) -> Stamp {
         Stamp(self.0.saturating_add(1))
     }
 
-    /// Its wall time in milliseconds.
+    /// Returns the wall time in milliseconds.
     pub fn ms(self) -> u64 {
         self.0 >> 16
     }
 }
 
-/// When a command runs: the wall time it reads deadlines by, and the stamp of what it writes.
+/// The time at which a command runs: the wall time for expiry checks, and the timestamp for its writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
     /// Wall time in milliseconds since the Unix epoch.
     pub now: u64,
-    /// Stamp for the versions it writes; its time is never before `now`.
+    /// The timestamp of the command's writes. Never earlier than `now`.
     pub stamp: Stamp,
 }
 
-/// A remote stamp that lies further ahead of the wall clock than allowed.
+/// A peer's timestamp is further ahead of the local wall clock than allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a stamp lies {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
-    /// How far, in milliseconds.
     pub ahead_ms: u64,
 }
 
-/// A node's clock of stamps. Shared: ticks from many threads all differ.
+/// A node's hybrid logical clock. Concurrent threads receive distinct stamps.
 #[derive(Debug, Default)]
 pub struct Hlc(AtomicU64);
 
 impl Hlc {
-    /// A clock that gives nothing at or before `high_water`, the stamp that a former life persisted.
+    /// Creates a clock whose stamps are all greater than `high_water`, which was persisted before the restart.
     pub fn starting_after(high_water: Stamp) -> Self {
         Hlc(AtomicU64::new(high_water.0))
     }
 
-    /// The next stamp at wall time `now` (milliseconds): greater than every one given or observed.
+    /// Issues a stamp at wall time `now` (milliseconds) that is greater than every stamp issued or observed so far.
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::at(now).0;
         let mut last = self.0.load(Ordering::Relaxed);
@@ -77,8 +75,8 @@ impl Hlc {
         }
     }
 
-    /// Learns a peer's stamp. One too far ahead is refused, so that one bad clock cannot drag the cluster forward; what
-    /// carried it is still merged by the caller, since time orders nothing that must not be lost.
+    /// Advances the clock to a peer's stamp. Rejects a stamp that is too far ahead, so that one bad clock cannot drag the cluster
+    /// forward. The caller still merges the peer's data, because merging does not depend on time.
     pub fn observe(&self, stamp: Stamp, now: u64, max_ahead_ms: u64) -> Result<(), TooFarAhead> {
         let ahead_ms = stamp.ms().saturating_sub(now);
         if ahead_ms > max_ahead_ms {
@@ -88,7 +86,7 @@ impl Hlc {
         Ok(())
     }
 
-    /// The last stamp given or observed.
+    /// Returns the greatest stamp issued or observed.
     pub fn last(&self) -> Stamp {
         Stamp(self.0.load(Ordering::Relaxed))
     }
@@ -108,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_observed_stamp_is_passed_and_one_too_far_ahead_is_refused() {
+    fn clock_advances_past_a_peer_timestamp_unless_it_is_too_far_ahead() {
         let hlc = Hlc::default();
         hlc.tick(1_000);
         assert_eq!(hlc.observe(Stamp::at(1_400), 1_000, 500), Ok(()));
@@ -121,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_goes_on_after_the_persisted_high_water_mark() {
+    fn timestamps_after_a_restart_exceed_the_persisted_high_water_mark() {
         let hlc = Hlc::starting_after(Stamp::at(5_000));
         assert!(hlc.tick(1_000).stamp > Stamp::at(5_000));
     }

@@ -1,10 +1,9 @@
-//! Key summaries: what this replica knows of a key's collections without looking at their rows. They ride with the head row
-//! in memory and in the store, are made in the apply path, and are neither sent nor merged nor
-//! digested: two replicas with the same rows may well differ in the bounds.
+//! Key summaries hold the counts and digests of a key's collections, so that the rows need not be read. A summary is stored with
+//! the head row and updated when changes are applied. It is local to a replica and is never sent, merged or hashed: replicas with
+//! equal rows may have different bounds.
 //!
-//! They make HLEN and SCARD one lookup, and an absent element as cheap as an absent key. A key's digest is the XOR of
-//! its rows' hashes, so the Merkle tree is updated from the head row alone. Checks that replicas are equal must leave
-//! key summaries out.
+//! Summaries make HLEN and SCARD one lookup, and an absent element as cheap as an absent key. A key's digest is the XOR of its
+//! rows' hashes, so the Merkle tree is updated from the head row alone. Comparisons of replicas must ignore key summaries.
 
 use std::sync::Arc;
 
@@ -17,67 +16,63 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::Kind;
 
-/// What a replica knows of a key's collections.
+/// A replica's counts and digests for the collections under one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeySummary {
-    /// Of each kind of which there are rows, ascending by kind.
+    /// One summary for each data type that has rows, sorted by type.
     pub parts: SmallVec<[KindSummary; 1]>,
-    /// Versions that a clearing of the key superseded may still be stored: those that this contains.
+    /// The dots of versions that a range tombstone deleted but that may not be purged yet.
     pub hidden: Option<Clock>,
-    /// This replica has ended collections in which others had counted, and keeps what it has seen of that.
+    /// Whether this replica keeps records of other actors' counter sums from a deleted collection.
     pub remembers: bool,
-    /// Which clear of the region these facts were made under, as a number; 0 for none.
+    /// Identifies the region's range tombstone at the time this summary was computed; 0 if there was none.
     pub under: u64,
 }
 
-/// What there is of one kind under a key. Rows hidden by a clear are not there; those hidden by a deadline are.
+/// Statistics for a key's rows of one data type. Excludes rows hidden by a range tombstone, and includes expired rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KindSummary {
-    /// Of which kind.
     pub kind: Kind,
-    /// Rows, whatever they say.
+    /// The number of rows, including those that hold only tombstones.
     pub rows: u64,
-    /// Elements to be seen.
+    /// The number of elements, ignoring expiry.
     pub count: u64,
-    /// Side rows to be seen.
+    /// The number of metadata rows, such as a stream's consumer groups.
     pub side: u64,
-    /// Rows in which a counter has share.
+    /// The number of rows that hold counter increments or records of replaced ones.
     pub shares: u64,
-    /// Elements that end by themselves.
+    /// The number of elements that have their own expiry time.
     pub ending: u64,
-    /// None of those ends before this time, in milliseconds since the epoch.
+    /// A lower bound on the elements' expiry times, in milliseconds since the epoch.
     pub next_end: u64,
     /// No version was written after this time, in milliseconds since the epoch.
     pub latest: u64,
-    /// The hashes of all rows, each combined with the others by exclusive or.
+    /// The XOR of the hashes of all rows.
     pub digest: u128,
-    /// No dot of a version is higher, for each actor.
+    /// For each actor, an upper bound on the dot counters in these rows.
     pub highest: SmallVec<[(ActorId, u64); 1]>,
-    /// Of a list with elements: names between which all of them lie.
+    /// For a non-empty list, bounds on the positions of its elements.
     pub bounds: Option<Arc<Bounds>>,
 }
 
-/// Inclusive bounds on the names of a list's elements. They may be loose. They let a pop find an
-/// end without skipping over rows removed earlier.
+/// Inclusive, possibly loose bounds on the positions of a list's elements. They let a pop find the head or tail without scanning
+/// deleted rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bounds {
-    /// None is before it.
     pub first: Bytes,
-    /// None is behind it.
     pub last: Bytes,
 }
 
-/// What is said before the parts.
+/// Flag bits in the header of an encoded summary.
 const HIDDEN: u8 = 1;
 const REMEMBERS: u8 = 2;
 
 impl KeySummary {
-    /// The summary of `kind`, if there is one.
     pub fn part(&self, kind: Kind) -> Option<&KindSummary> {
         self.parts.iter().find(|part| part.kind == kind)
     }
 
-    /// The summary of `kind`, created if it is missing.
+    /// Returns the summary of `kind`, creating it if necessary.
     pub fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self
             .parts
@@ -90,19 +85,17 @@ impl KeySummary {
         &mut self.parts[at]
     }
 
-    /// True when there is nothing to remember.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.hidden.is_none() && !self.remembers
     }
 
-    /// The digest of all rows of the key but the head.
+    /// Returns the digest of all rows of the key except the head row.
     pub fn digest(&self) -> u128 {
         self.parts
             .iter()
             .fold(0, |digest, part| digest ^ part.digest)
     }
 
-    /// Appends the summary.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.under);
         let is = |yes: bool, bit: u8| if yes { bit } else { 0 };
@@ -114,7 +107,7 @@ impl KeySummary {
         self.parts.iter().for_each(|part| part.put(out));
     }
 
-    /// Reads what [`KeySummary::put`] wrote.
+    /// Decodes the output of [`KeySummary::put`].
     pub fn read(reader: &mut Reader) -> Decoded<KeySummary> {
         let under = reader.varint()?;
         let is = reader.u8()?;
@@ -136,7 +129,6 @@ impl KeySummary {
 }
 
 impl KindSummary {
-    /// An empty summary of `kind`.
     pub fn new(kind: Kind) -> KindSummary {
         KindSummary {
             kind,
@@ -153,19 +145,20 @@ impl KindSummary {
         }
     }
 
-    /// Whether this kind is absent, and its remaining rows only remember removed counter shares.
+    /// Returns whether the collection is absent and its remaining rows are only counter tombstones.
     pub fn is_spent(&self) -> bool {
         !self.is_there() && self.rows == self.shares
     }
 
-    /// Whether others than `actor` may have counted there, or a life of its own that was lost and had given dots up to `forgot`:
-    /// what turns up of it later must not bring back what is removed now. The highest dot does not tell when the first share began.
+    /// Returns whether the rows may hold increments by an actor other than `actor`, or by `actor` before it lost its data at dot
+    /// counter `forgot`. A deletion must record those, or a late update would restore the deleted sum. Any `forgot > 0` counts,
+    /// because the summary does not show when a share began.
     pub fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
         self.shares > 0
             && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
     }
 
-    /// Whether this kind makes the key exist, ignoring deadlines.
+    /// Returns whether the collection exists, ignoring expiry.
     pub fn is_there(&self) -> bool {
         self.count > 0 || self.side > 0
     }
@@ -204,7 +197,7 @@ impl KindSummary {
         }
     }
 
-    /// Whether `clear` names all that may be there, given all that is known here.
+    /// Returns whether the range tombstone `clear` covers every version that these rows can hold, given the region's `clock`.
     pub fn lies_within(&self, clear: &Clock, clock: &Clock) -> bool {
         self.highest
             .iter()
@@ -268,7 +261,7 @@ impl KindSummary {
 }
 
 impl Bounds {
-    /// How it is written that there are none: no element has an empty name.
+    /// Encodes "no bounds". This is unambiguous because no element has an empty name.
     const NONE: Bounds = Bounds {
         first: Bytes::new(),
         last: Bytes::new(),
@@ -321,7 +314,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_summaries_survive_their_encoding(part in any_part(), hidden: bool, under: u64) {
+        fn key_summary_encoding_round_trips(part in any_part(), hidden: bool, under: u64) {
             let hidden = hidden.then(|| [Dot::new(ActorId(1), 2)].into_iter().collect());
             let summary = KeySummary { parts: [part].into_iter().collect(), hidden, remembers: under % 2 == 1, under };
             let mut out = Vec::new();
@@ -338,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_stand_in_the_order_of_their_kinds() {
+    fn collection_summaries_are_sorted_by_data_type() {
         let mut summary = KeySummary::default();
         for kind in [Kind::Set, Kind::Stream, Kind::Hash, Kind::Set] {
             summary.part_mut(kind).rows += 1;

@@ -1,13 +1,13 @@
-//! What happened before what: dots, clocks, cells, and how two replicas' versions of a row become one.
+//! Causality tracking: dots, clocks, cells, and the merging of two replicas' versions of a row.
 //!
-//! The family is that of dotted version vector sets with one clock per region (a database's share of a partition),
-//! taken apart to rows (Almeida, Shoker, Baquero: delta-state CRDTs; Gonçalves et al.: DottedDB; Brown et al.: bigsets).
+//! The design uses dotted version vector sets, split into rows, with one clock per region (a database's share of a partition).
+//! See Almeida, Shoker and Baquero on delta-state CRDTs, Gonçalves et al. on DottedDB, and Brown et al. on bigsets.
 //!
-//! **The invariant**: a dot in a region's clock whose version is not in its row has been superseded; a dot not in the
-//! clock has not been seen. Everything here keeps it.
+//! **Invariant**: if a region's clock contains a dot and the row lacks that version, the version was superseded. A dot outside
+//! the clock has not been seen.
 //!
-//! Pure: no I/O, no wall clock (time is an argument), no chance. Joins are total functions: they cannot fail and refuse
-//! nothing; limits belong to the client's edge. Deliberately absent: row tombstones, last-write-wins, operation logs.
+//! The module is pure: no I/O, wall clock or randomness. Merges cannot fail; limits are enforced where client requests enter. By
+//! design there are no row tombstones, no last-write-wins and no operation logs.
 //!
 //! The rules that comments cite by number and name are in `docs/causality.md`.
 

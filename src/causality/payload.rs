@@ -1,7 +1,7 @@
-//! What a version says. One row may hold versions of several sorts side by side (a value, counter shares, an expiry):
-//! each is superseded on its own, so that sharing a row costs nothing in meaning and saves reads.
+//! The content of a version. A row may hold a value, counter shares and an expiry as separate versions. Each is superseded
+//! independently; storing them in one row saves reads.
 //!
-//! Tags are on disk and on the wire: explicit, only ever appended.
+//! The tags appear on disk and on the wire. Add new ones, and never change existing ones.
 
 use bytes::{BufMut, Bytes};
 
@@ -21,19 +21,17 @@ pub enum Payload {
     Value(Value),
     /// One actor's part of a counter.
     Share(CounterShare),
-    /// What remains of a deleted counter: the sums its deletion had seen (see rule 3 (counters)).
+    /// The sums that a counter had when it was deleted: see rule 3 (counters).
     CounterTombstone(Seen),
-    /// A deadline, or the word "none", that binds to what it names (see rule 10 (expiry)).
+    /// The result of EXPIRE or PERSIST, which applies to the values that the command saw: see rule 10 (expiry).
     Expiry(Expiry),
-    /// The end of a collection (see rule 2 (range tombstones)): all versions of the key's elements
-    /// that this clock contains are superseded. It stays in the head row until every owner's clock
-    /// has what it names, and only a tombstone that covers it, or a node that knows all owners have
-    /// it, supersedes it.
+    /// Deletes a collection by superseding every element version that this clock contains: see rule 2 (range tombstones). It
+    /// stays in the head row until every owner's clock covers it. Only a tombstone that covers it, or a node that knows that all
+    /// owners have it, may supersede it.
     RangeTombstone(Clock),
 }
 
 impl Payload {
-    /// The text, if it is a value.
     pub fn text(&self) -> Option<&Text> {
         match self {
             Payload::Value(value) => Some(&value.data),
@@ -41,7 +39,6 @@ impl Payload {
         }
     }
 
-    /// The text, to give it another form.
     pub fn text_mut(&mut self) -> Option<&mut Text> {
         match self {
             Payload::Value(value) => Some(&mut value.data),
@@ -49,7 +46,7 @@ impl Payload {
         }
     }
 
-    /// The variable part of a version's size: the [weight](Text::weight) of its text.
+    /// Returns the approximate size of the value's data ([`Text::weight`]), or 0 for other payloads.
     pub fn data_len(&self) -> usize {
         self.text().map_or(0, Text::weight)
     }
@@ -62,22 +59,21 @@ impl Payload {
     }
 }
 
-/// A string, and the base of a counter.
+/// A string value. For a counter, it is the base to which increments are added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// The bytes.
     pub data: Text,
-    /// When it expires, in milliseconds since the Unix epoch.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub deadline: Option<u64>,
-    /// The write that last reset the time to live; none when it is this one. APPEND and kin carry it on. An overwritten element of
-    /// a small hash or set has a made-up dot here, which no other write has: see `model::order`.
+    /// The dot of the write that last reset the time to live, or `None` if this write did. Commands such as APPEND preserve it.
+    /// An overwritten element of a small hash or set has a unique synthetic dot here: see `model::order`.
     pub generation: Option<Dot>,
-    /// The sums of counter shares that this value replaced.
+    /// The per-actor counter sums that this value replaced.
     pub seen: Seen,
 }
 
 impl Value {
-    /// A value without deadline that has seen no counter.
+    /// Creates a value that has no expiry and replaces no counter.
     pub fn plain(data: Bytes) -> Self {
         Value {
             data: data.into(),
@@ -88,19 +84,19 @@ impl Value {
     }
 }
 
-/// A share: what one actor has added since the share began.
+/// One actor's running sum of increments to a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CounterShare {
-    /// The share's name: the dot of its first increment; none when it is this one.
+    /// The share's id, which is the dot of its first increment. `None` in the first increment itself.
     pub first: Option<Dot>,
-    /// What it has added so far. Wide, so that no order of merging can overflow it. Of a score: the bits of a double.
+    /// The sum so far, in 128 bits so that no merge order can overflow it. For a sorted-set score, the bits of an `f64`.
     pub sum: i128,
-    /// Of a score: what it has come to.
+    /// For a sorted-set member, the score after the last increment.
     pub reached: Option<ScoreReached>,
 }
 
 impl CounterShare {
-    /// A share of integers.
+    /// Creates a share of an integer counter.
     pub fn of(first: Option<Dot>, sum: i128) -> Self {
         CounterShare {
             first,
@@ -110,13 +106,13 @@ impl CounterShare {
     }
 }
 
-/// A deadline set apart from the value.
+/// An expiry time that is stored separately from the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expiry {
-    /// Milliseconds since the Unix epoch; none is PERSIST: a version that says so, not a removal.
+    /// Milliseconds since the Unix epoch. `None` records a PERSIST, which is a write of its own and not a removal.
     pub deadline: Option<u64>,
-    /// The generations it saw and binds to; none of them: the key as a whole (a counter without a base, a collection).
-    /// [`WHOLE`](super::expiry::WHOLE) among others: them and the collections beside them.
+    /// The generations of the values to which this expiry applies. If empty, it applies to the whole key (a collection, or a
+    /// counter without a base value). With [`WHOLE`](super::expiry::WHOLE) in the list, it also applies to the key's collections.
     pub generations: Vec<Dot>,
 }
 
@@ -132,7 +128,7 @@ const SHARE_OF_SCORE: u8 = 9;
 const LARGE_VALUE: u8 = 10;
 
 impl Payload {
-    /// Appends tag and content.
+    /// Encodes a type tag, then the content.
     pub fn put(&self, out: &mut impl BufMut) {
         match self {
             Payload::Value(value) => put_value(value, out),
@@ -153,7 +149,7 @@ impl Payload {
         }
     }
 
-    /// Reads what [`Payload::put`] wrote.
+    /// Decodes the output of [`Payload::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Payload> {
         Ok(match reader.u8()? {
             VALUE => Payload::Value(Value::plain(reader.bytes()?)),
@@ -246,7 +242,7 @@ fn put_share(share: &CounterShare, out: &mut impl BufMut) {
     }
 }
 
-/// 0 for none, else the deadline plus one.
+/// Encodes `None` as 0, and a deadline as its value plus one.
 fn put_deadline(deadline: Option<u64>, out: &mut impl BufMut) {
     put_varint(out, deadline.map_or(0, |ms| ms.saturating_add(1)));
 }
@@ -332,7 +328,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn a_payload_survives_its_encoding(payload in any_payload()) {
+        fn payload_encoding_round_trips(payload in any_payload()) {
             let mut out = Vec::new();
             payload.put(&mut out);
             let mut reader = Reader::new(out.into());

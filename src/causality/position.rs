@@ -1,14 +1,12 @@
-//! Where an element of a list stands: a name that sorts as elements do, with room for others before it, behind it and
-//! between any two.
+//! Positions of list elements. Positions sort in list order, and a new one can be created before, after or between any others.
 //!
-//! A position is a path of steps; each has a place, the actor that took it, and the dot's counter,
-//! negative for what was put before what was there. An actor that keeps pushing stays at one place,
-//! since its counters rise: so positions do not grow with what is pushed, what two sides push at
-//! the same time stays together, and no two elements ever share a name.
+//! A position is a path of steps. Each step has an integer `place`, the writing actor, and the dot's counter, which is negated
+//! for a prepend. An actor that keeps pushing reuses one `place` with rising counters. So pushes do not lengthen positions,
+//! concurrent runs of pushes do not interleave, and positions are unique.
 //!
-//! What is put between two neighbours goes on behind the one or before the other, if that was put there in the same
-//! direction; else it takes the place in the middle, and if there is none, one a step below. So putting again and again in
-//! one direction costs one step in all, and taking turns costs one for every sixty.
+//! An insertion between two elements continues a neighbour's run if that run has the same direction. Otherwise it takes the
+//! midpoint, or adds a level to the path if there is no gap. Repeated insertions in one direction add one level in total;
+//! alternating insertions add one level per sixty.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -20,20 +18,20 @@ use crate::base::id::ActorId;
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(SmallVec<[Step; 1]>);
 
-/// A step of the path.
+/// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Step {
     place: i64,
     actor: ActorId,
-    /// The counter of the dot it was made with, or its negative.
+    /// The dot counter of the write, negated if the element was inserted before its neighbour.
     counter: i64,
 }
 
-/// Places of a step that others are put between lie less than this away from 0.
+/// The outer bound (`-FAR` or `FAR`) for computing a midpoint when one side has no neighbour at that level.
 const FAR: i64 = 1 << 62;
 
 impl Position {
-    /// The position of an element that is written with `dot` between two neighbours; without one, at that end.
+    /// Returns a position between `left` and `right` for an element written with `dot`. `None` stands for that end of the list.
     pub fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
         match (left, right) {
             (None, None) => Position::default().below(dot),
@@ -48,7 +46,7 @@ impl Position {
     }
 
     fn inside(left: &Position, right: &Position, dot: Dot) -> Position {
-        // Beside whichever came later it may well go on.
+        // Further insertions are likely next to the newer neighbour, so continue in its direction.
         let age = |side: &Position| side.0.last().map(|step| step.counter.unsigned_abs());
         let counter = if age(right) > age(left) {
             -signed(dot)
@@ -69,7 +67,7 @@ impl Position {
         }
         let middle = (0..left.0.len().max(right.0.len()))
             .find_map(|depth| Position::middle(left, right, depth));
-        // Below the left one there is room; if the right one is there as well, before that.
+        // Without a midpoint, add a level under `left`. If `right` is also under `left`, sort before `right`.
         let next = right
             .0
             .strip_prefix(&left.0[..])
@@ -79,7 +77,7 @@ impl Position {
         Position(above.iter().copied().chain([step(place)]).collect())
     }
 
-    /// The place in the middle between two neighbours at some depth, and the steps above it; none if there is none.
+    /// Returns the path prefix and the midpoint between two neighbours at `depth`, or `None` if there is no gap.
     fn middle<'a>(
         left: &'a Position,
         right: &'a Position,
@@ -99,7 +97,7 @@ impl Position {
         (low < middle && middle < high).then_some((above, middle))
     }
 
-    /// The first position a step below.
+    /// Returns this path extended by one level.
     fn below(&self, dot: Dot) -> Position {
         let step = Step {
             place: 0,
@@ -117,7 +115,7 @@ impl Position {
         ))
     }
 
-    /// As bytes that sort as positions do.
+    /// Encodes the position so that byte order equals list order.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.0.len() * 16);
         for step in &self.0 {
@@ -128,7 +126,7 @@ impl Position {
         out.freeze()
     }
 
-    /// What [`Position::encode`] wrote; none for other bytes.
+    /// Decodes the output of [`Position::encode`]. Returns `None` for invalid bytes.
     pub fn decode(mut raw: &[u8]) -> Option<Position> {
         let mut steps = SmallVec::new();
         while !raw.is_empty() {
@@ -146,7 +144,7 @@ impl Position {
 }
 
 impl Step {
-    /// Behind all that there is.
+    /// Returns a step that sorts after this one, for appending to the list.
     fn behind(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: signed(dot),
@@ -162,7 +160,7 @@ impl Step {
         })
     }
 
-    /// Before all that there is.
+    /// Returns a step that sorts before this one, for prepending to the list.
     fn before(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: -signed(dot),
@@ -178,7 +176,7 @@ impl Step {
         })
     }
 
-    /// Reuses this step's place, if the same actor took it in the same direction.
+    /// Returns this step with a new counter, if the same actor is inserting again in the same direction.
     fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(Step { counter, ..self })
@@ -189,8 +187,8 @@ fn signed(dot: Dot) -> i64 {
     i64::try_from(dot.counter).unwrap_or(i64::MAX)
 }
 
-/// Appends a number as 1 to 9 bytes that sort as numbers do: how many bytes follow, from the middle of a byte up or down,
-/// then those.
+/// Encodes a number in 1 to 9 bytes, preserving order. The first byte is `0x80 + length`, or `0x7f - length` for a negative
+/// number. The big-endian bytes follow.
 fn put_sorted(out: &mut impl BufMut, number: i64) {
     let magnitude = if number < 0 { !number } else { number };
     let len = 8 - magnitude.leading_zeros() as usize / 8;
@@ -235,8 +233,7 @@ mod tests {
         proptest::collection::vec(step, 1..4).prop_map(|steps| Position(steps.into()))
     }
 
-    /// A list into which elements were put one after the other, each `(index, actor)`; two
-    /// neighbours in it are in order.
+    /// Builds a list from a sequence of `(index, actor)` insertions.
     fn list(puts: impl IntoIterator<Item = (usize, u64)>) -> Vec<Position> {
         let mut list: Vec<Position> = Vec::new();
         for (counter, (at, actor)) in (1..).zip(puts) {
@@ -257,26 +254,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn positions_sort_as_their_bytes_do_and_survive_them(a in any_position(), b in any_position()) {
+        fn position_encoding_preserves_order_and_round_trips(a in any_position(), b in any_position()) {
             prop_assert_eq!(a.cmp(&b), a.encode().cmp(&b.encode()));
             prop_assert_eq!(Position::decode(&a.encode()), Some(a));
         }
 
         #[test]
-        fn any_bytes_are_a_position_or_not(raw: Vec<u8>) {
+        fn decoding_random_bytes_as_a_position_does_not_panic(raw: Vec<u8>) {
             if let Some(position) = Position::decode(&raw) {
                 prop_assert!(!position.0.is_empty());
             }
         }
 
         #[test]
-        fn there_is_room_wherever_somebody_puts_something(puts in proptest::collection::vec((0usize..40, 0u64..3), 0..60)) {
+        fn insertions_at_any_index_keep_positions_strictly_ordered(puts in proptest::collection::vec((0usize..40, 0u64..3), 0..60)) {
             let list = list(puts);
             prop_assert!(list.is_sorted_by(|a, b| a < b));
         }
 
         #[test]
-        fn what_two_sides_push_at_the_same_time_stays_together(before in 0usize..5, left: bool, n in 1u64..6) {
+        fn concurrent_pushes_by_two_actors_do_not_interleave(before in 0usize..5, left: bool, n in 1u64..6) {
             let old = list((0..before).map(|at| (at, 1)));
             let push = |actor: u64| {
                 let mut list = old.clone();
@@ -297,7 +294,7 @@ mod tests {
     /// Positions are part of row keys, whose length is limited. Inserting alternately before and after the last element
     /// is the worst case.
     #[test]
-    fn positions_do_not_grow_with_what_is_pushed_nor_with_what_is_put_at_one_place() {
+    fn positions_stay_short_after_many_pushes_or_insertions_at_one_index() {
         const MANY: usize = 3_000;
         assert!(
             longest(&list((0..MANY).map(|at| (at, 1)))) <= 12,

@@ -1,11 +1,11 @@
-//! Scores of sorted sets: a register that is also a counter, in doubles.
+//! Scores of sorted sets. A score is an `f64` that can be both overwritten and incremented.
 //!
-//! ZADD writes a value, ZINCRBY extends a share as INCR does (see [`super::counter`]). So increments made at several places all
-//! count, also beside a ZADD, and one that a ZADD had seen counts for nothing more.
+//! ZADD writes a value, and ZINCRBY extends a counter share as INCR does (see [`super::counter`]). So all concurrent increments
+//! count, even against a concurrent ZADD, and a ZADD cancels the increments that it saw.
 //!
-//! Doubles added up in another order have another last digit. So a share says as well which score it has come to, and beside
-//! which other versions that was: as long as those are there and no others, that is the score, to the bit what one Redis
-//! would have. Where increments were concurrent the sums are added up, in one order everywhere.
+//! Floating-point sums depend on the order of addition. A share therefore also stores the resulting score and a hash of the row's
+//! other versions. While those versions are unchanged, the stored score is used, and matches Redis bit for bit. After concurrent
+//! increments, all replicas add the sums in the same order.
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -13,16 +13,16 @@ use super::cell::Version;
 use super::counter::{counted, seen_over, share_of};
 use super::dot::Dot;
 
-/// What a member's score had come to when its share was last extended.
+/// A sorted-set member's score after an actor's last increment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScoreReached {
-    /// The score: the bits of a double.
+    /// The bits of the `f64` score.
     pub score: u64,
-    /// The hash of the dots that were in the row beside the share: see [`beside`].
+    /// The hash of the row's other dots at the time of the increment: see [`beside`].
     pub beside: u64,
 }
 
-/// A digest of the row's versions other than `own`.
+/// Hashes the dots of the row's versions other than `own`.
 pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
@@ -36,7 +36,7 @@ pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     hash.digest()
 }
 
-/// The score of a member of which `row` has the versions and `base` the value that wins, if there is any.
+/// Computes a member's score from its versions. `base` is the winning ZADD value, if any.
 pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     let mut shares = row
         .iter()
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_score_is_what_its_share_came_to_as_long_as_nothing_else_is_beside_it() {
+    fn the_exact_stored_score_is_used_unless_increments_are_concurrent() {
         let base = Payload::Value(Value::plain("0.1".into()));
         let mut row = Cell::of([Version {
             dot: Dot::new(ActorId(1), 1),
@@ -95,7 +95,7 @@ mod tests {
             score: score.to_bits(),
             beside: beside(row.versions(), None),
         };
-        // 0.1 + 0.2 + 0.3 from the left; the share alone has 0.2 + 0.3.
+        // The score is 0.1 + 0.2 + 0.3, added left to right. The increments alone sum to 0.2 + 0.3.
         let mine = share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3));
         let theirs = share(2, 7, 1.0, reached(1.1));
         row.insert(mine);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn opposite_infinities_leave_nothing() {
+    fn adding_opposite_infinities_gives_zero() {
         assert_eq!(
             (
                 add(f64::INFINITY, f64::NEG_INFINITY),

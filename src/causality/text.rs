@@ -1,15 +1,15 @@
-//! The bytes of a value, in the forms that large ones take.
+//! [`Text`] holds the bytes of a value. Large values have several representations.
 //!
-//! A version means the same bytes in whichever form it is found, so nothing about causality depends on the form.
+//! A version has the same bytes in every representation, so causality does not depend on the representation.
 //!
-//! | form | where | what it has |
+//! | representation | used in | content |
 //! |---|---|---|
-//! | whole | anywhere | the bytes |
-//! | [`Paged`] | in this replica's rows | where its pages lie; read under the region's lock |
-//! | [`Edited`] | in a draft | what the draft wrote over another text |
-//! | [`Patch`] | in a delta | the same, naming the other text by its version |
-//! | open | in memory, outside the lock | a [`TextSource`], which keeps what it shows |
-//! | [`Loan`] | in a message | the number under which the sender hands out the bytes |
+//! | whole | anywhere | the bytes, inline |
+//! | [`Paged`] | this replica's rows | the location of the pages; read under the region's lock |
+//! | [`Edited`] | a draft | uncommitted writes on top of a base value |
+//! | [`Patch`] | a delta | the same writes, with the dot of the base version |
+//! | open | memory, outside the lock | a [`TextSource`], which is an immutable snapshot |
+//! | [`Loan`] | a message | an id with which to fetch the bytes from the sender |
 
 use std::any::Any;
 use std::fmt;
@@ -25,112 +25,106 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 /// The bytes of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Text {
-    /// They are here.
+    /// The bytes are held inline.
     Whole(Bytes),
-    /// They are elsewhere.
+    /// The bytes are not inline, and must be read or fetched.
     Large(Arc<LargeText>),
 }
 
-/// Where the bytes of a large value are.
+/// The location of a large value's bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LargeText {
-    /// In this replica's store.
+    /// The bytes are in this replica's store.
     Paged(Paged),
-    /// In a draft, and below it.
+    /// Uncommitted writes on top of a base value.
     Edited(Edited),
-    /// In a delta, and in the version that it supersedes.
+    /// A difference from the superseded version, as sent to replicas.
     Patch(Patch),
-    /// In a source.
+    /// An immutable snapshot that can be read without a lock.
     Open(Arc<dyn TextSource>),
-    /// With the sender of a message.
+    /// The bytes must be fetched from the sender of the message.
     Lent(Loan),
 }
 
-/// Why the bytes of a text cannot be read.
+/// Why the bytes of a value cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// The text is neither whole nor open.
+    /// The value is neither inline nor opened for reading.
     #[error("the bytes of a large value are not at hand")]
     NotAtHand,
-    /// The store failed, in its own words.
+    /// The store failed with this message.
     #[error("{0}")]
     Store(String),
 }
 
 /// Bytes that never change, read a range at a time by any thread. Reading may block on a disk.
 pub trait TextSource: Any + Send + Sync {
-    /// How many there are.
+    /// Returns the length in bytes.
     fn size(&self) -> usize;
 
-    /// The bytes of a range that lies within them, or why they cannot be read.
+    /// Reads `range`, which must be within bounds.
     fn read(&self, range: Range<usize>) -> Result<Bytes, TextError>;
 }
 
-/// A text in the store: zeros, over them its extents, over those its pages, and over those its sectors.
+/// A large value in the store. Its layers are, from lowest to highest precedence: zeros, blob extents, pages and sectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paged {
-    /// What its rows are found by.
+    /// The id under which the value's pages are stored.
     pub id: u64,
-    /// Its length.
     pub len: usize,
-    /// Whether it may have rows of pages.
+    /// Whether any of the value may be stored in page rows.
     pub has_pages: bool,
-    /// Whether it may have rows of sectors.
+    /// Whether any of the value may be stored in sector rows, which hold small writes.
     pub has_sectors: bool,
-    /// Whether all its bytes were written, so that a gap is damage and not zeros. Version 0.2 ignores this, and clears it.
+    /// Whether every byte was written, so that a gap means corruption and not zeros. Version 0.2 ignores and resets this flag.
     pub is_dense: bool,
-    /// Its parts that lie in blobs, ascending.
+    /// The ranges that are stored in blob files, sorted by offset.
     pub extents: Vec<Extent>,
 }
 
-/// A part of a text that is a whole blob.
+/// A byte range of a large value that is stored as one blob file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Where in the text it begins.
+    /// The offset within the value.
     pub offset: usize,
-    /// Its length.
     pub len: usize,
-    /// The blob's id.
     pub blob: u64,
 }
 
-/// A text that a draft has written into. A copy costs nothing, so a script may take one before each of its commands.
+/// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edited {
-    /// The stored version that shows between the writes; zeros if there is none.
+    /// The stored version that supplies the bytes not overwritten. `None` means zeros.
     pub base: Option<(Dot, Text)>,
     len: usize,
-    /// By offset; none overlaps another.
+    /// Non-overlapping writes, keyed by offset.
     writes: RedBlackTreeMapSync<usize, Bytes>,
 }
 
-/// A text as its difference to a version that the same change supersedes.
+/// A value expressed as its difference from a version that the same change supersedes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Patch {
-    /// That version; zeros if there is none.
+    /// The version to which the patch applies. `None` means zeros.
     pub base: Option<Dot>,
-    /// The length of the result.
+    /// The length of the patched value.
     pub len: usize,
-    /// Ascending by offset, and none overlaps another. None is a patch itself.
+    /// Non-overlapping writes, sorted by offset. Patches do not nest.
     pub writes: Vec<(usize, Text)>,
 }
 
 /// Bytes that a node keeps for a peer to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Loan {
-    /// What they are asked for by.
+    /// The id with which the peer requests the bytes.
     pub number: u64,
-    /// How many there are.
     pub len: usize,
 }
 
 impl Text {
-    /// A text that is read from `source`.
     pub fn open(source: Arc<dyn TextSource>) -> Text {
         LargeText::Open(source).into()
     }
 
-    /// How many bytes it has.
     pub fn len(&self) -> usize {
         match self {
             Text::Whole(bytes) => bytes.len(),
@@ -144,12 +138,11 @@ impl Text {
         }
     }
 
-    /// Whether it has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// About how many bytes it takes in memory, in a row or in a message.
+    /// Returns the approximate size of this representation in memory, in a row or in a message.
     #[inline]
     pub fn weight(&self) -> usize {
         let write = |(_, text): &(usize, Text)| 16 + text.weight();
@@ -163,7 +156,6 @@ impl Text {
         }
     }
 
-    /// Its form, unless it is whole.
     pub fn large(&self) -> Option<&LargeText> {
         match self {
             Text::Whole(_) => None,
@@ -171,7 +163,6 @@ impl Text {
         }
     }
 
-    /// Where it lies in the store, if it does.
     pub fn paged(&self) -> Option<&Paged> {
         match self.large()? {
             LargeText::Paged(paged) => Some(paged),
@@ -179,12 +170,11 @@ impl Text {
         }
     }
 
-    /// Whether it is whole or open.
+    /// Returns whether [`Text::read`] can read the value: it is inline or opened for reading.
     pub fn is_at_hand(&self) -> bool {
         matches!(self.large(), None | Some(LargeText::Open(_)))
     }
 
-    /// The patch that it is, if it is one.
     pub fn patch(&self) -> Option<&Patch> {
         match self.large()? {
             LargeText::Patch(patch) => Some(patch),
@@ -192,8 +182,8 @@ impl Text {
         }
     }
 
-    /// The bytes of a text that is known to be whole: a number, a score, or the text of a cell that was loaded. A large one
-    /// reads as empty, which is none of the first two.
+    /// Returns the bytes of a value that is known to be inline: a number, a score, or the value of a loaded cell. A large value
+    /// yields empty bytes, which are not a valid number or score.
     pub fn whole(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         match self {
@@ -202,7 +192,7 @@ impl Text {
         }
     }
 
-    /// Some bytes of a text that is whole or open; those that it has of `range`.
+    /// Reads `range`, clamped to the length, from a value that is inline or opened for reading.
     pub fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let range = range.start.min(self.len())..range.end.min(self.len());
         match (self, self.large()) {
@@ -213,7 +203,7 @@ impl Text {
         }
     }
 
-    /// The texts that it is made of: the writes of a patch, or else itself.
+    /// Returns the written pieces if this is a patch, and otherwise the value itself.
     pub fn pieces(&self) -> impl Iterator<Item = &Text> {
         let writes = self.patch().map(|patch| &patch.writes[..]);
         let itself = writes.is_none().then_some(self);
@@ -221,7 +211,7 @@ impl Text {
         writes.map(|(_, text)| text).chain(itself)
     }
 
-    /// Replaces those of its [pieces](Text::pieces) for which `other` has another form.
+    /// Replaces each [piece](Text::pieces) for which `other` returns a new representation.
     pub fn replace_pieces<E>(
         &mut self,
         other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
@@ -244,7 +234,7 @@ impl Text {
         Ok(())
     }
 
-    /// Appends the form and its content. What lives in memory alone cannot be read back.
+    /// Encodes a representation tag and the content. `Edited` and `Open` values exist only in memory and cannot be decoded.
     pub fn put(&self, out: &mut impl BufMut) {
         match self.large() {
             None => {
@@ -267,7 +257,7 @@ impl Text {
         }
     }
 
-    /// Reads what [`Text::put`] wrote.
+    /// Decodes the output of [`Text::put`].
     pub fn decode(reader: &mut Reader) -> Decoded<Text> {
         match reader.u8()? {
             PAGED => Ok(LargeText::Paged(Paged::read(reader)?).into()),
@@ -315,7 +305,7 @@ impl fmt::Debug for dyn TextSource {
     }
 }
 
-/// Sources are not read to be compared.
+/// Compares by address, without reading the bytes.
 impl PartialEq for dyn TextSource {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::addr_eq(self, other)
@@ -325,7 +315,7 @@ impl PartialEq for dyn TextSource {
 impl Eq for dyn TextSource {}
 
 impl Edited {
-    /// `base` without any write.
+    /// Starts an edit of `base` with no writes.
     pub fn over(base: Option<(Dot, Text)>) -> Edited {
         Edited {
             len: base.as_ref().map_or(0, |(_, text)| text.len()),
@@ -334,7 +324,7 @@ impl Edited {
         }
     }
 
-    /// Writes bytes at an offset, with zeros up to there.
+    /// Writes `bytes` at `offset`, padding with zeros if the value is shorter.
     pub fn write(&mut self, offset: usize, bytes: Bytes) {
         if bytes.is_empty() {
             return;
@@ -356,7 +346,7 @@ impl Edited {
         self.len = self.len.max(end);
     }
 
-    /// The writes that reach into a range, ascending.
+    /// Returns the writes that overlap `range`, sorted by offset.
     pub fn writes_in(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Bytes)> {
         let before = self.writes.range(..range.start).next_back();
         let before = before.filter(|(at, bytes)| *at + bytes.len() > range.start);
@@ -366,7 +356,7 @@ impl Edited {
             .map(|(at, bytes)| (*at, bytes))
     }
 
-    /// What other replicas are told.
+    /// Converts the writes to a patch for other replicas.
     pub fn to_patch(&self) -> Patch {
         let write = |(at, bytes): (&usize, &Bytes)| (*at, bytes.clone().into());
         Patch {
@@ -377,7 +367,7 @@ impl Edited {
     }
 }
 
-/// Copies into `out`, which holds the bytes of a text from `start` on, what it has of `bytes` at `offset`.
+/// Copies the overlapping part of the write `(offset, bytes)` into `out`, which holds the value's bytes from `start` on.
 pub fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
     let (from, to) = (
         start.max(offset),
@@ -389,7 +379,6 @@ pub fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
 }
 
 impl Paged {
-    /// An empty text.
     pub fn new(id: u64) -> Paged {
         Paged {
             id,
@@ -467,13 +456,12 @@ impl Patch {
 }
 
 impl Loan {
-    /// Appends number and length.
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.number);
         put_varint(out, self.len as u64);
     }
 
-    /// Reads what [`Loan::put`] wrote.
+    /// Decodes the output of [`Loan::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Loan> {
         Ok(Loan {
             number: reader.u64()?,
@@ -482,7 +470,7 @@ impl Loan {
     }
 }
 
-/// A length or an offset: at most 4 GiB, as that of a row, so that sums of them cannot overflow.
+/// Decodes a length or offset. Like a row's length it is limited to 4 GiB, so that sums cannot overflow.
 fn read_len(reader: &mut Reader) -> Decoded<usize> {
     let len = u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("length"))?;
     Ok(len as usize)
@@ -501,21 +489,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn writes_over_each_other_leave_the_last_of_each_byte(writes in writes(), start in 0usize..50, len in 1usize..50) {
+        fn overlapping_writes_keep_the_last_value_of_each_byte(writes in writes(), start in 0usize..50, len in 1usize..50) {
             let (mut edited, mut plain) = (Edited::over(None), vec![0; 100]);
             for (offset, bytes) in writes {
                 lay_over(&mut plain, 0, (offset, &bytes));
                 edited.write(offset, bytes.into());
             }
             let mut read = vec![0; len];
-            // Backwards, so that writes that overlapped would show.
+            // Apply the writes in reverse order, so that any overlap would change the result.
             let found: Vec<_> = edited.writes_in(start..start + len).collect();
             found.into_iter().rev().for_each(|(at, bytes)| lay_over(&mut read, start, (at, bytes)));
             prop_assert_eq!(read, &plain[start..start + len]);
         }
 
         #[test]
-        fn a_patch_survives_its_encoding(writes in writes()) {
+        fn patch_encoding_round_trips(writes in writes()) {
             let mut edited = Edited::over(None);
             writes.into_iter().for_each(|(offset, bytes)| edited.write(offset, bytes.into()));
             let (text, mut out) = (Text::from(LargeText::Patch(edited.to_patch())), Vec::new());

@@ -1,8 +1,8 @@
-//! `daemonize yes`: the node runs in the background, and the command that starts it ends when it takes connections, so that
-//! the next line of a script finds it.
+//! `daemonize yes`: runs the node in the background. The starting command exits once the node accepts connections, so the next
+//! line of a script can connect.
 //!
-//! Redis forks for that. Here the program starts itself again with the same arguments, and the
-//! parent waits for a message on the child's standard error.
+//! Instead of forking like Redis, the program spawns itself with the same arguments. The parent waits for a ready message on the
+//! child's standard error.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,8 +15,8 @@ use crate::base::timeouts::cli::DAEMON_START_TIMEOUT;
 use crate::config::Config;
 use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
 
-/// Starts the node in the background if it is to be there, and this process is not it; none if this process is the node.
-/// `words` are the words of the command line after the program's name, `stdin` what was read from the standard input.
+/// Spawns the node in the background if `daemonize` is set. Returns `None` if this process must run the node itself. `words` are
+/// the command-line arguments, and `stdin` is the text read from standard input.
 pub fn begin(
     config: &Config,
     words: impl IntoIterator<Item = OsString>,
@@ -26,7 +26,7 @@ pub fn begin(
         return None;
     }
     if std::env::var_os(STARTER_VARIABLE).is_some() {
-        // Fails only for a process that has left its terminal already.
+        // Fails only if the process has already detached from its terminal.
         let _ = rustix::process::setsid();
         return None;
     }
@@ -48,7 +48,7 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
-    // One that has ended already says why on its standard error.
+    // If the child has already exited, its standard error has the reason.
     let _ = child
         .stdin
         .take()
@@ -56,7 +56,7 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
     Ok(child)
 }
 
-/// Passes on what a node says until it is ready, has ended, or `timeout` is over.
+/// Forwards the child's standard error until the child is ready, exits, or `timeout` elapses.
 fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
     let (sender, receiver) = channel();
     let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_until_the_node_is_ready_or_has_ended_and_not_for_ever() {
+    fn parent_waits_until_node_is_ready_exits_or_times_out() {
         let long = Duration::from_secs(60);
         assert!(seen_through(&format!("echo {READY} >&2; exec sleep 1"), long).is_ok());
         assert_eq!(

@@ -1,4 +1,4 @@
-//! `redynamo backup`, `backups` and `restore`: they start the work on the nodes and wait for its end.
+//! `redynamo backup`, `backups` and `restore`: start the operation on the nodes and wait for it to finish.
 
 use std::io;
 use std::time::Duration;
@@ -12,29 +12,28 @@ use crate::commands::core::known_error::KnownError;
 use crate::node::BackupCoverage;
 use crate::resp::Reply;
 
-/// How often to ask whether a node is through.
+/// How often to poll a node for completion.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The words after `redynamo restore`.
 pub(super) const RESTORE_USAGE: &str = "NAME [anew|replace|users] [match PATTERN] [partial]";
 
-/// What a restore with `anew` or `replace` counts.
+/// The counters reported by a restore in `anew` or `replace` mode.
 const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
 
 /// The outcome of a backup or a restore.
 pub(super) struct Report {
     /// One row for each node that took part.
     pub(super) nodes: Vec<Reply>,
-    /// What the user should know although it has succeeded.
+    /// Warnings to print even on success.
     pub(super) warnings: Vec<String>,
-    /// One line that says why it failed.
+    /// A one-line error message, if the operation failed.
     pub(super) failure: Option<String>,
 }
 
-/// How a node's work has ended.
+/// The result of a backup or restore on one node.
 struct NodeOutcome {
     node: String,
-    /// Its last reply to `DYNAMO.BACKUP`; nil if there was none.
+    /// The node's last reply to `DYNAMO.BACKUP`; nil if there was none.
     status: Reply,
     error: Option<String>,
 }
@@ -64,7 +63,7 @@ impl NodeOutcome {
         items(field(&self.status, name)).iter().map(text).collect()
     }
 
-    /// `None` from a node of 0.2.0.
+    /// Returns which files of the backup the node found missing. Version 0.2.0 does not report this.
     fn coverage(&self) -> Option<BackupCoverage> {
         (*field(&self.status, "missing") != Reply::Nil).then(|| BackupCoverage {
             complete: text(field(&self.status, "complete")).parse().ok(),
@@ -73,7 +72,7 @@ impl NodeOutcome {
         })
     }
 
-    /// Its row of the report, with `more` fields of its status.
+    /// Returns the node's row in the report, with the status fields `more` as extra columns.
     fn row(&self, more: &[&'static str]) -> Reply {
         let said = |name| field(&self.status, name).clone();
         let usual = [
@@ -92,7 +91,7 @@ impl NodeOutcome {
     }
 }
 
-/// Has all nodes write the backup `name` at the same time. With `partial`, one node's file is a success.
+/// Writes the backup `name` on all nodes concurrently. With `partial`, it succeeds if at least one node does.
 pub(super) async fn make(
     entrance: &Entrance,
     client: &mut NodeClient,
@@ -122,7 +121,7 @@ pub(super) async fn make(
     })
 }
 
-/// What a backup that was just made lacks.
+/// Returns an error message if the new backup is incomplete.
 fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
     if let Some(why) = outcomes.iter().find_map(NodeOutcome::why) {
         let failed = outcomes.iter().filter(|one| one.error.is_some());
@@ -133,7 +132,7 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
             nodes.join(", ")
         ));
     }
-    // The node that finished last has seen the most.
+    // The node that finished last has seen the most backup files.
     let seen: Vec<BackupCoverage> = outcomes
         .iter()
         .map(NodeOutcome::coverage)
@@ -144,7 +143,7 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
     })
 }
 
-/// The backups that the node of `client` sees.
+/// Lists the backups visible to the connected node.
 pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     client.ask(&["DYNAMO.BACKUPS", "REFRESH"])?;
     let listing = poll(client, "DYNAMO.BACKUPS").await?;
@@ -154,8 +153,8 @@ pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     }
 }
 
-/// Restores a backup: through the node of `client` if that can read all files, else on the nodes that have
-/// some. `words` are those of `DYNAMO.RESTORE`.
+/// Restores a backup through the connected node if it can read all files, otherwise through each node that has files. `words` are
+/// the arguments of `DYNAMO.RESTORE`.
 pub(super) async fn restore(
     entrance: &Entrance,
     client: &mut NodeClient,

@@ -16,10 +16,10 @@ use crate::resp::client_side::{read_reply, write_command};
 pub use crate::resp::parts::{field, int, items, text};
 
 pub const BUFFER: usize = 64 << 10;
-/// No reply to a subcommand has a longer string.
+/// The maximum length of a string in a reply to a subcommand.
 const MAX_BYTES: usize = 64 << 20;
 
-/// The kind of error by which a node says that it is starting.
+/// The error kind for a node that is still starting.
 pub const STARTING: ErrorKind = ErrorKind::ResourceBusy;
 
 /// A socket, with TLS or without.
@@ -59,7 +59,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects without logging in; no step may take longer than `timeout`.
+    /// Connects without logging in. `timeout` applies to each socket operation.
     pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Connection> {
         let connection = if entrance.address.contains('/') {
             Connection::over(UnixStream::connect(&entrance.address)?)?
@@ -139,7 +139,7 @@ pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
     }
 }
 
-/// Words the error of a read that has timed out.
+/// Gives a read timeout a descriptive message. Other errors are returned unchanged.
 pub fn silent_for(timeout: Duration, error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
         return error;
@@ -151,14 +151,14 @@ pub fn silent_for(timeout: Duration, error: Error) -> Error {
     Error::new(ErrorKind::TimedOut, why)
 }
 
-/// A connection to a node.
+/// A logged-in connection to a node.
 pub struct NodeClient {
     connection: Connection,
     timeout: Duration,
 }
 
 impl NodeClient {
-    /// Connects and logs in; nothing may take longer than `timeout`.
+    /// Connects and logs in. `timeout` applies to each socket operation.
     pub fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
         let mut client = NodeClient {
             connection: Connection {
@@ -224,7 +224,7 @@ impl NodeClient {
     }
 }
 
-/// What a greeting was refused with, and what to type, if it was for want of a password.
+/// Replaces an authentication error from `HELLO` with advice on which flags to pass.
 fn admitted(error: Error) -> Error {
     let why = match ErrorCode::of_text(error.to_string()) {
         ErrorCode::NoAuth => {

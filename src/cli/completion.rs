@@ -1,4 +1,4 @@
-//! Waiting for the end of orders that a node answers at once.
+//! Waits for the completion of admin commands that a node runs asynchronously.
 
 use std::io;
 
@@ -10,10 +10,10 @@ use super::output::eprint_line;
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::resp::Reply;
 
-/// After so many looks at which nothing happens, nothing more is expected.
+/// The number of polls without progress after which waiting stops.
 const IDLE_CHECKS: u32 = 20;
 
-/// Waits until the comparisons of `DYNAMO.SYNC NOW` are done.
+/// Waits until the replica comparisons started by `DYNAMO.SYNC NOW` are done.
 pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
     let (mut before, mut idle) = (0, 0);
     loop {
@@ -36,13 +36,13 @@ pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
     }
 }
 
-/// Waits until the other nodes know the members, layout and staged changes that the node of `client` knows, so that the next
-/// order may go to any of them. One that cannot be asked from here is left to gossip.
+/// Waits until all nodes have the same members, layout and staged changes as the connected node, so that the next command can go
+/// to any of them. Unreachable nodes are skipped; gossip updates them.
 pub(super) async fn until_known_to_all(
     client: &mut NodeClient,
     entrance: &Entrance,
 ) -> io::Result<()> {
-    // The order is done, even if its user may not list the members.
+    // The command has succeeded, even if the user lacks permission to list the members.
     let members = client.ask(&["DYNAMO.NODES"]).unwrap_or(Reply::Nil);
     let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
     let mut behind: Vec<_> = items(&members)

@@ -1,4 +1,4 @@
-//! Changes by which members go: what they may cost, and when they are over.
+//! Members that leave or are removed: warnings about data loss, and waiting for completion.
 
 use std::io;
 
@@ -10,18 +10,18 @@ use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::base::timeouts::cli::MEMBER_DOWN_TIMEOUT;
 use crate::resp::Reply;
 
-/// The nodes of the changes that begin with `verb`, in a list such as `["REMOVE a", "LEAVE b"]`.
+/// Returns the node names that follow `verb` in a list of changes such as `["REMOVE a", "LEAVE b"]`.
 pub(super) fn nodes_to(verb: &str, changes: &Reply) -> Vec<String> {
     let node = |change: &Reply| Some(text(change).strip_prefix(verb)?.trim_start().to_owned());
     items(changes).iter().filter_map(node).collect()
 }
 
-/// What the user must know before the removals of a plan.
+/// Returns the warnings to show before the node removals in `plan` are committed.
 pub(super) fn warnings(plan: &Reply) -> Vec<String> {
     let removed = nodes_to("REMOVE", field(plan, "changes")).join(", ");
     let mut lines = Vec::new();
     match int(field(plan, "partitions-at-risk")) {
-        // A node of 0.2.0 does not count them.
+        // Version 0.2.0 does not report the partitions at risk.
         None if !removed.is_empty() => lines.push(format!("acknowledged writes that are only on {removed} will be lost")),
         None | Some(0) => {}
         Some(count) => lines.push(format!(
@@ -42,14 +42,13 @@ pub(super) fn warnings(plan: &Reply) -> Vec<String> {
     lines
 }
 
-/// Whether removed members may still have partitions, by a reply to `DYNAMO.LAYOUT`.
+/// Returns whether a `DYNAMO.LAYOUT` reply shows that removed members may still own partitions.
 pub(super) fn is_removing(layout: &Reply) -> bool {
     *field(layout, "change") != Reply::Nil
         || !nodes_to("REMOVE", field(layout, "staged")).is_empty()
 }
 
-/// If the node of `client` is `leaving`, connects to one that can tell when it has left. That one must know of the same
-/// staged changes.
+/// If the connected node is in `leaving`, reconnects `client` to a node that stays and has the same staged changes.
 pub(super) fn turn_to_staying_node(
     client: &mut NodeClient,
     entrance: &Entrance,
@@ -80,8 +79,8 @@ pub(super) fn turn_to_staying_node(
     Ok(())
 }
 
-/// Waits until the `leaving` nodes, which own nothing by `layout`, have handed off their rows and hints and are no members
-/// any more. Returns the layout then.
+/// Waits until the `leaving` nodes, which own no partitions in `layout`, have handed off their rows and hints and left the
+/// cluster. Returns the final layout.
 pub(super) async fn wait_until_gone(
     client: &mut NodeClient,
     leaving: &[String],
@@ -114,7 +113,7 @@ pub(super) async fn wait_until_gone(
     }
 }
 
-/// Notices that members stay down. A change of layout needs every member.
+/// Detects members that stay down, since they block a layout change.
 #[derive(Default)]
 pub(super) struct DownTimer(Option<Instant>);
 

@@ -3,7 +3,7 @@
 /// The codes that the command line and the import act on, from a node or from a Redis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorCode {
-    /// The error has no code of its own.
+    /// Plain `ERR`.
     Generic,
     WrongType,
     NoGroup,
@@ -20,7 +20,7 @@ pub(super) enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// The code of an error's text, without RESP's leading `-`.
+    /// Parses the code from an error message given without RESP's leading `-`.
     pub(super) fn of_text(text: impl AsRef<[u8]>) -> ErrorCode {
         let mut words = text.as_ref().split(|byte| *byte == b' ');
         match words.next().unwrap_or_default() {
@@ -49,7 +49,7 @@ mod tests {
     use crate::memory::NO_MEMORY;
 
     #[test]
-    fn the_code_is_the_whole_first_word() {
+    fn error_code_is_the_whole_first_word() {
         for (text, code) in [
             (SYNTAX, ErrorCode::Generic),
             (WRONG_TYPE, ErrorCode::WrongType),

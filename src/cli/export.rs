@@ -27,23 +27,21 @@ FILE is - for the standard output. The file gets the oldest version of RDB that 
   9 (Redis 5 to 6.2), 10 (Redis 7.0), 11 (Redis 7.2, Valkey 7 and 8), 12 (Redis 7.4 to 8.6), 14 (Redis 8.8),
   80 (Valkey 9.0), 80.1 (Valkey 9.1)";
 
-/// The options of `redynamo export`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportOptions {
     path: PathBuf,
     version: Option<RdbVersion>,
 }
 
-/// Why an export failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportFileError {
-    /// The node at this address is not there, or refuses.
+    /// The node at this address is unreachable or refused the export.
     #[error("Cannot export from {0}: {1}")]
     Node(String, io::Error),
-    /// The snapshot did not come to its end.
+    /// The transfer ended before the snapshot was complete.
     #[error("The export broke off ({0}); the node's log has the reason")]
     Broken(io::ErrorKind),
-    /// The snapshot is not what the node sent.
+    /// The snapshot's checksum does not match.
     #[error("The export arrived damaged: its checksum is wrong")]
     Damaged,
     /// The file cannot be written.
@@ -60,7 +58,7 @@ pub(super) fn subcommand() -> Command {
 }
 
 impl ExportOptions {
-    /// Takes the export's options out of `words`, leaving the settings.
+    /// Removes and parses the export options from `words`, leaving the connection settings.
     pub(super) fn take(words: &mut Vec<String>) -> Result<ExportOptions, Refusal> {
         let parse = |word: String| {
             let unknown = || {
@@ -171,10 +169,11 @@ fn report(summary: &ExportSummary, took: Duration) {
     summary.warnings().for_each(eprint_line);
 }
 
-/// Where the snapshot goes. A regular file gets its name only when it is whole, so a failure spares an earlier export.
+/// The destination of the snapshot. A regular file is written under a temporary name and renamed when complete, so a failure
+/// preserves an earlier export.
 struct Output {
     file: File,
-    /// The name that the file has, and the one that it gets.
+    /// The temporary path and the final path.
     rename: Option<(PathBuf, PathBuf)>,
 }
 
@@ -230,7 +229,7 @@ impl Output {
 impl Drop for Output {
     fn drop(&mut self) {
         if let Some((partial, _)) = &self.rename {
-            // It is gone already if it was renamed.
+            // After a successful rename, the temporary file does not exist.
             let _ = fs::remove_file(partial);
         }
     }

@@ -1,5 +1,5 @@
-//! The texts of `--help`, as far as clap does not make them: usage, examples, and the directives that people set most; and
-//! `redynamo help`, which has the page of each alert as well, so that an installed program needs no other files.
+//! The parts of `--help` that clap does not generate, and `redynamo help`. The alert runbooks are embedded, so the installed
+//! program needs no other files.
 
 mod completions;
 mod man_pages;
@@ -29,13 +29,13 @@ const EXAMPLES: &str = "  \
   REDYNAMO_PORT=7777 redynamo                  every directive is an environment variable too
 ";
 
-/// What stands below the help of `redynamo local`.
+/// The footer of `redynamo local --help`.
 pub(super) const LOCAL: &str = "\
 N is 3 if you do not say it. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
 Directives go to every node. Kill one with 'kill -9' and go on: the command that brings it back is printed.
 With --tls everything is encrypted, with throw-away certificates in tls/ of the directory.";
 
-/// What stands below the help of subcommands that ask a node.
+/// The help footer of subcommands that connect to a node.
 pub(super) const LOGIN: &str = "\
 As with redis-cli, here and in all subcommands that ask a node:
   -h HOST -p PORT -a PASSWORD                       the node to ask
@@ -65,7 +65,7 @@ const SHOWN: [&str; 15] = [
 
 macro_rules! pages {
     ($($name:literal),* $(,)?) => {
-        /// What to do about each alert.
+        /// The runbook of each alert.
         const PAGES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../docs/runbooks/", $name, ".md")))),*];
     };
 }
@@ -95,7 +95,7 @@ pages!(
 
 type Render = fn() -> String;
 
-/// The texts that are made from the tables of subcommands and settings.
+/// Help topics generated from the tables of subcommands and settings.
 const GENERATED: [(&str, Render); 6] = [
     ("settings", example::render),
     ("redynamo.1", man_pages::program),
@@ -105,13 +105,13 @@ const GENERATED: [(&str, Render); 6] = [
     ("fish", completions::fish),
 ];
 
-/// What stands below the help of `redynamo help`.
+/// The footer of `redynamo help --help`.
 pub(super) const FILES: &str = "\
 It also prints files to install:
   redynamo help bash | zsh | fish               completions for that shell
   redynamo help redynamo.1 | redynamo.conf.5    a man page";
 
-/// What `redynamo help` takes besides subcommands.
+/// Returns the topics that `redynamo help` accepts besides subcommand names.
 fn topics<'a>() -> impl Iterator<Item = &'a str> + Clone {
     let generated = GENERATED.into_iter().map(|(name, _)| -> &'a str { name });
     generated.chain(PAGES.iter().map(|(name, _)| -> &'a str { name }))
@@ -125,7 +125,7 @@ fn usage(command: &clap::Command) -> String {
         .map_or_else(plain, ToString::to_string)
 }
 
-/// `redynamo help WORDS`.
+/// Handles `redynamo help TOPIC`.
 pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     let Some(word) = words.first() else {
         return Err(shown("--help"));
@@ -149,7 +149,7 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     Err(shown("--help"))
 }
 
-/// The error message for an unknown word.
+/// Returns the error message for an unknown subcommand or help topic.
 pub(super) fn unknown(word: &str) -> String {
     let command = command();
     let subcommands = command.get_subcommands().map(clap::Command::get_name);
@@ -170,7 +170,7 @@ pub(super) fn unknown(word: &str) -> String {
     format!("'{word}' is no subcommand, and there is no configuration file of that name. {meant}")
 }
 
-/// What stands below the help of `redynamo`.
+/// Returns the footer of `redynamo --help`.
 pub(super) fn after() -> String {
     let mut text = format!(
         "Examples:\n{EXAMPLES}\nDirectives, with their defaults (all of them: redynamo help settings, or CONFIG GET *):\n"
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_alert_and_every_page_that_the_program_names_is_explained() {
+    fn every_runbook_named_by_alerts_or_doctor_has_a_help_page() {
         let named = [
             include_str!("../../grafana/prometheus/alerts.yml"),
             include_str!("../server/observe/survey/doctor.rs"),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn every_directive_of_the_help_is_in_the_table() {
+    fn help_lists_every_common_directive() {
         let text = after();
         for name in SHOWN {
             assert!(text.contains(&format!("--{name} ")), "{name}");

@@ -1,9 +1,8 @@
-//! `redynamo local N`: a cluster on this machine, one process a node, for trying things out and for tests.
+//! `redynamo local N`: a cluster on one machine with one process per node, for experiments and tests.
 //!
-//! Nodes are children of this process in groups of their own, so that Ctrl-C reaches only this process. Each holds the
-//! other end of a pipe as its standard input: closing it tells a node to stop, and it closes by itself if this process
-//! is killed. A node that dies stays dead, so that one can watch what the others do; the command that brings it back is
-//! printed.
+//! Each node is a child in its own process group, so Ctrl-C reaches only the parent. A node stops when its standard input closes,
+//! which also happens if the parent is killed. A dead node is not restarted, so that the user can observe the failover; its
+//! restart command is printed.
 
 use std::io::{self, Write};
 use std::process::{ExitStatus, Stdio};
@@ -27,12 +26,12 @@ use crate::config::{Config, Settings, Sources};
 use crate::tls::Tls;
 use crate::tls::authority::Authority;
 
-/// How often a starting node is asked whether it answers.
+/// How often a starting node is pinged.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
 /// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
-/// Environment variables that must not reach the nodes: the plan has read them.
+/// Settings whose environment variables are not passed to the nodes, since each node gets its own value.
 const PLANNED: [&str; 7] = [
     "port",
     "sentinel-port",
@@ -42,7 +41,7 @@ const PLANNED: [&str; 7] = [
     "admin-port",
     "dir",
 ];
-/// Nodes that a machine is expected to bear.
+/// The maximum size of a local cluster.
 pub const MOST_NODES: u16 = 32;
 
 /// The nodes to run.
@@ -53,16 +52,15 @@ pub struct Plan {
     stop_timeout: Duration,
 }
 
-/// One node of a plan.
 #[derive(Clone, Debug)]
 struct Node {
     name: String,
-    /// Its command line, without the program.
+    /// The node's command-line arguments.
     arguments: Vec<String>,
     port: u16,
-    /// What redis-cli needs beside that port.
+    /// The TLS flags that redis-cli needs to connect to the node.
     tls_flags: String,
-    /// Where it answers clients.
+    /// The node's client address and credentials.
     entrance: Entrance,
     metrics: Option<String>,
 }
@@ -147,7 +145,7 @@ impl Node {
             .filter_map(|word| word.strip_prefix("--"))
             .collect();
         let arguments = [crate::config::without(directives, &names)?, own].concat();
-        // The node reads the same words: what it would refuse is refused before anything is started.
+        // Validate the node's arguments before any process is started.
         let sources = Sources {
             environment: environment.to_vec(),
             flags: arguments.clone(),
@@ -175,7 +173,7 @@ impl Node {
     }
 }
 
-/// The directives of `redynamo local --tls`. Certificates are made, unless those of an earlier run are still good.
+/// Returns the directives for `redynamo local --tls`. Generates certificates unless valid ones exist.
 pub(super) fn with_tls(
     directives: Vec<String>,
     environment: &[(String, String)],
@@ -219,7 +217,7 @@ pub(super) fn with_tls(
     .concat())
 }
 
-/// What redis-cli must be told where a node has no plain port.
+/// Returns the TLS flags for redis-cli, or an empty string if the node has a plaintext port.
 fn tls_flags(config: &Config) -> String {
     let Some(own) = config.tls.server.as_ref().filter(|_| config.port.is_none()) else {
         return String::new();
@@ -235,7 +233,7 @@ fn tls_flags(config: &Config) -> String {
     format!("--tls --cacert {authority} --cert {certificate} --key {key} ")
 }
 
-/// The ports that must be spelt out for each node: those that do not follow from another.
+/// Returns the ports that must be set explicitly for each node, because they are not derived from another port.
 fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
     let given = |name: &str| {
         first
@@ -269,7 +267,7 @@ fn too_high(directive: &str) -> Refusal {
     ))
 }
 
-/// A word as a shell needs it.
+/// Quotes `word` for a shell if necessary.
 fn shell_quoted(word: &str) -> String {
     if !word.is_empty()
         && word
@@ -282,17 +280,17 @@ fn shell_quoted(word: &str) -> String {
     }
 }
 
-/// Where everything is printed.
+/// The shared writer for status messages and node logs.
 pub type Output = Arc<Mutex<dyn Write + Send>>;
 
-/// Prints a line. Nobody may be reading any more: then nodes are to be stopped all the same, so that this cannot fail.
+/// Prints a line, ignoring errors: a closed output must not prevent stopping the nodes.
 fn say(output: &Output, line: impl AsRef<str>) {
     let mut output = output.lock();
     let _ = writeln!(output, "{}", line.as_ref());
     let _ = output.flush();
 }
 
-/// Runs a plan until Ctrl-C or SIGTERM. The program is this one.
+/// Runs the planned nodes with the current executable until Ctrl-C or SIGTERM.
 pub fn run_until_signal(plan: &Plan) -> Result<(), String> {
     let wrong = |error: io::Error| format!("redynamo local: {error}");
     let program = std::env::current_exe()
@@ -317,8 +315,8 @@ pub fn run_until_signal(plan: &Plan) -> Result<(), String> {
     })
 }
 
-/// Runs a plan until `stop`. `program` is the program of a node and the words before a node's own. An error if a node
-/// does not start, or if none is left.
+/// Runs the planned nodes until `stop` resolves. `program` is the executable and its leading arguments. Fails if a node does not
+/// start or all nodes exit.
 pub async fn run(
     plan: &Plan,
     program: &[String],
@@ -335,12 +333,11 @@ pub async fn run(
     result
 }
 
-/// Running nodes.
 struct Cluster<'p> {
     plan: &'p Plan,
     program: &'p [String],
     output: Output,
-    /// The pipes that keep nodes alive.
+    /// The nodes' standard inputs. A node stops when its pipe is closed.
     lifelines: Vec<ChildStdin>,
     /// Set when nodes are to be killed.
     kill: watch::Sender<bool>,
@@ -426,7 +423,7 @@ impl<'p> Cluster<'p> {
         Ok(())
     }
 
-    /// Waits for all nodes to answer, then tells of deaths until none is left.
+    /// Waits for all nodes to start, then reports each exit until no node is left.
     async fn serve(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + LOCAL_START_TIMEOUT;
         for node in &self.plan.nodes {
@@ -489,7 +486,7 @@ impl<'p> Cluster<'p> {
         }
     }
 
-    /// Tells nodes to stop, kills those that do not, and prints what they still say.
+    /// Stops the nodes, kills them after a timeout, and prints their remaining output.
     async fn stop(mut self) {
         self.lifelines.clear();
         let deadline = Instant::now() + self.plan.stop_timeout;
@@ -509,7 +506,7 @@ impl<'p> Cluster<'p> {
             }
         }
         for reader in self.readers {
-            // A node's own child may hold the other end for longer: then its words are not waited for.
+            // A node's child process may keep the output pipe open, so limit the wait.
             let _ = timeout(LOCAL_PING_TIMEOUT, reader).await;
         }
         say(&self.output, "All nodes have stopped.");
@@ -523,7 +520,7 @@ impl<'p> Cluster<'p> {
     }
 }
 
-/// Waits for a node's end, or ends it when told to.
+/// Waits for a node process to exit, or kills it when `kill` is set.
 async fn attend(
     index: usize,
     mut child: Child,
@@ -531,7 +528,7 @@ async fn attend(
     died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
 ) {
     let signalled = async {
-        // An error means that the cluster is dropped: the same.
+        // An error means that the cluster was dropped, which also kills the node.
         let _ = kill.wait_for(|kill| *kill).await;
     };
     let status = tokio::select! {
@@ -545,11 +542,11 @@ async fn attend(
             Err(error) => Err(error),
         },
     };
-    // Nobody listens when the cluster is dropped.
+    // The receiver is gone if the cluster was dropped.
     let _ = died.send((index, status));
 }
 
-/// Prints what a node says, line by line, under its name.
+/// Prints each line of a node's output, prefixed with the node's name.
 async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     let mut reader = BufReader::new(from);
     let mut line = Vec::new();
@@ -562,7 +559,7 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     }
 }
 
-/// Returns when a node serves.
+/// Waits until the node serves clients.
 async fn answers(entrance: &Entrance) {
     loop {
         let asked = entrance.clone();
@@ -593,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_ports_in_a_row_directories_of_their_own_and_join_the_first() {
+    fn nodes_get_consecutive_ports_and_own_directories_and_join_the_first() {
         let plan = plan(3, &["--port", "7000", "--dir", "/d", "--requirepass", "x"]).unwrap();
         let commands: Vec<String> = plan
             .nodes
@@ -614,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_are_given_are_counted_up_and_off_stays_off() {
+    fn explicit_ports_increment_per_node_and_disabled_ports_stay_off() {
         let plan = plan(
             2,
             &[
@@ -638,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_node_needs_for_itself_cannot_be_given_to_all() {
+    fn local_cluster_rejects_per_node_and_invalid_settings() {
         for words in [
             ["--join", "localhost:1"],
             ["--node-name", "x"],

@@ -1,4 +1,4 @@
-//! Wrong flags and addresses, each as one line with its cause and its cure.
+//! One-line error messages for invalid flags and addresses, each with a suggested fix.
 
 use std::io::{Error, ErrorKind};
 
@@ -7,7 +7,7 @@ use super::survey::Entrance;
 use crate::config::{Config, ConfigError, Origin};
 use crate::tls::certificate_refusal;
 
-/// A wrong setting, with the `topic` of `redynamo help` that explains it. An error in a file keeps the form that Redis gives it.
+/// Formats a configuration error with a pointer to the help `topic`. Errors in a file keep Redis' format.
 pub(super) fn wrong_setting(error: &ConfigError, topic: &str) -> String {
     let what = match &error.origin {
         Origin::File { .. } | Origin::Stdin { .. } => return error.to_string(),
@@ -18,7 +18,7 @@ pub(super) fn wrong_setting(error: &ConfigError, topic: &str) -> String {
     format!("'{what}': {} (see 'redynamo help {topic}')", error.why)
 }
 
-/// Refuses a word that is left over before the flags of a subcommand.
+/// Rejects an unexpected positional argument before a subcommand's flags.
 pub(super) fn check_no_stray_word(subcommand: &str, flags: &[String]) -> Result<(), Refusal> {
     match flags.first().filter(|word| !word.starts_with("--")) {
         None => Ok(()),
@@ -31,7 +31,8 @@ pub(super) fn check_no_stray_word(subcommand: &str, flags: &[String]) -> Result<
     }
 }
 
-/// Refuses `host:port` or a URL in the place of a host. An announced one would be stored, and spread to all members.
+/// Rejects `host:port` or a URL where a host is expected. An invalid announced address would be stored and gossiped to all
+/// members.
 pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
     let bound = config
         .bind
@@ -48,7 +49,7 @@ pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
     }
 }
 
-/// Adds the cure to an error of the first exchange with the node that the user has named.
+/// Adds a suggested fix to an error from the initial connection to a node.
 pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
     let tls = error
         .get_ref()

@@ -1,8 +1,7 @@
-//! The command line: what is to be done, and with which settings.
+//! Parses the command line into an action and its settings.
 //!
-//! `redynamo [config-file] [--directive value ...]` is what redis-server takes, read by [`crate::config::Sources`]:
-//! values may look like flags there, so that clap hands these words on as they are. clap does the rest: subcommands,
-//! help, version.
+//! `redynamo [config-file] [--directive value ...]` is the syntax of redis-server. Values may look like flags, so clap passes
+//! these arguments unparsed to [`crate::config::Sources`], and handles only subcommands, help and version.
 
 pub mod background;
 mod backup;
@@ -57,7 +56,7 @@ const REDIS_CLI_FLAGS: [(&str, &str); 8] = [
     ("--key", "--tls-client-key-file"),
 ];
 
-/// How long `redynamo wait` waits if nothing else is said.
+/// The default timeout of `redynamo wait`.
 const WAIT: Duration = Duration::from_secs(60);
 
 /// The action that a command line asks for.
@@ -65,57 +64,56 @@ const WAIT: Duration = Duration::from_secs(60);
 pub enum Invocation {
     /// Run a node.
     Serve(Settings),
-    /// Say that the settings are sound, and what of them is ignored.
+    /// Validate the settings and list the ignored ones.
     Check(Settings),
     /// Run several nodes on this machine.
     Local(local::Plan),
-    /// Ask a node whether it answers.
+    /// Ping a node.
     Ping(survey::Entrance),
-    /// Wait until a node is ready, up to so long.
+    /// Wait until a node is ready, with a timeout.
     Wait(survey::Entrance, Duration),
-    /// Show a cluster, beginning at one of its nodes.
+    /// Show the state of the cluster that a node belongs to.
     Show(SurveyView, survey::Entrance),
     /// Copy a Redis or a file into a cluster.
     Import(import::Import, survey::Entrance),
     /// Write a cluster's data as an RDB file.
     Export(export::ExportOptions, survey::Entrance),
-    /// Print a text.
+    /// Print a help page.
     Explain(String),
-    /// Have a cluster changed, or one thing of it shown.
+    /// Run an admin subcommand, such as `join` or `backup`.
     Order(orders::Order, survey::Entrance),
 }
 
-/// How a cluster is shown.
+/// The output format for the state of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SurveyView {
-    /// On one screen.
+    /// A one-screen summary.
     Status,
     /// The status as JSON, for programs.
     Json,
-    /// Live.
+    /// A continuously updated display.
     Top,
-    /// What is wrong, and what to do.
+    /// A list of problems with suggested fixes.
     Doctor,
 }
 
 /// Why a command line leads to no action: an error, or a request for help or the version.
 #[derive(Debug)]
 pub enum Refusal {
-    /// The settings cannot be used.
+    /// The settings are invalid.
     Config(ConfigError),
-    /// The words cannot be understood, or ask for the help or the version.
+    /// A usage error, or a request for help or the version.
     Usage(clap::Error),
-    /// The words ask for something that cannot be.
+    /// Any other invalid argument, with its error message.
     Other(String),
 }
 
 impl Refusal {
-    /// Prints the refusal and gives the exit code: 0 for help and version, else 1 for settings and
-    /// 2 for usage.
+    /// Prints the message and returns the exit code: 0 for help and version, 2 for usage errors, otherwise 1.
     pub fn report(&self) -> ExitCode {
         match self {
             Refusal::Usage(error) => {
-                // With nowhere to show it, the exit code says it.
+                // If printing fails, the exit code still reports the result.
                 let _ = error.print();
                 u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)
             }
@@ -155,16 +153,15 @@ impl From<clap::Error> for Refusal {
     }
 }
 
-/// What a command line consists of besides its words.
+/// The inputs of the command line besides its arguments: environment and standard input.
 pub struct Surroundings<'a> {
-    /// The environment's variables.
     pub environment: Vec<(String, String)>,
-    /// Reads the standard input to its end; called only if the words ask for it.
+    /// Reads all of standard input. Called only if the arguments request it.
     pub stdin: &'a dyn Fn() -> std::io::Result<String>,
 }
 
-/// Reads a command line. `words` begin with the program's name; the name of a server that this one stands in for may
-/// follow, as in command lines that were written for its containers.
+/// Parses a command line. `words` begins with the program name. A following server name such as `redis-server` is skipped, so
+/// that container command lines written for Redis work.
 pub fn read(
     words: impl IntoIterator<Item = OsString>,
     around: Surroundings<'_>,
@@ -288,7 +285,7 @@ pub fn read(
     }
 }
 
-/// Whether a word is the name of a server that is started with the words that this one takes.
+/// Returns whether `word` names `redynamo`, `redis-server` or `valkey-server`.
 fn names_a_server(word: &OsStr) -> bool {
     word == "redynamo"
         || Path::new(word)
@@ -296,8 +293,8 @@ fn names_a_server(word: &OsStr) -> bool {
             .is_some_and(|name| name == "redis-server" || name == "valkey-server")
 }
 
-/// In subcommands that ask a node, `-h HOST` names that node, as for redis-cli. Taken for a call for help, it would let a health
-/// check succeed without asking anybody.
+/// Rewrites redis-cli's `-h HOST` to `--bind HOST` in client subcommands. Otherwise `-h` would print help, and a health check
+/// would succeed without contacting the node.
 fn spell_out_host(words: &mut [OsString]) {
     let asks = |name: &OsString| name != "local" && command().find_subcommand(name).is_some();
     if !words.get(1).is_some_and(asks) {
@@ -310,18 +307,18 @@ fn spell_out_host(words: &mut [OsString]) {
     }
 }
 
-/// Takes a flag out; says whether it was there.
+/// Removes `flag` from `words`, and returns whether it was present.
 fn take_flag(words: &mut Vec<String>, flag: &str) -> bool {
     words.extract_if(.., |word| word == flag).count() > 0
 }
 
-/// Takes a flag and its value out.
+/// Removes `flag` and its value from `words`, and returns the value.
 fn take_value(words: &mut Vec<String>, flag: &str) -> Option<String> {
     let at = words.windows(2).position(|pair| pair[0] == flag)?;
     words.drain(at..at + 2).next_back()
 }
 
-/// Takes a number of seconds from the front.
+/// Removes and parses the optional leading timeout argument, in seconds.
 fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
     if words.first().is_none_or(|word| word.starts_with("--")) {
         return Ok(WAIT);
@@ -331,7 +328,7 @@ fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
     word.parse().map(Duration::from_secs).map_err(why)
 }
 
-/// What clap prints for a flag.
+/// Returns clap's output for a flag such as `--help` or `--version`.
 fn shown(flag: &str) -> Refusal {
     match command().try_get_matches_from(["redynamo", flag]) {
         Err(shown) => Refusal::Usage(shown),
@@ -381,12 +378,12 @@ fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, R
     })
 }
 
-/// Whether a first word was hardly meant to be a file: there is none, and it looks like a subcommand.
+/// Returns whether `word` looks like a mistyped subcommand rather than a file path.
 fn is_no_file(word: &str) -> bool {
     !word.starts_with('-') && !word.contains(['/', '.']) && !Path::new(word).exists()
 }
 
-/// Takes out a `-` that is the first or the last word: the standard input has more configuration.
+/// Removes a leading or trailing `-`, which requests configuration from standard input. Returns whether it was present.
 fn take_dash(flags: &mut Vec<String>) -> bool {
     if flags.last().is_some_and(|word| word == "-") {
         flags.pop();
@@ -408,7 +405,7 @@ fn directives(matches: &ArgMatches) -> Vec<String> {
         .collect()
 }
 
-/// Shows a cluster. The exit code is 1 if something is bad, or nobody answers.
+/// Prints the state of a cluster. The exit code is 1 if there is a serious problem or the node is unreachable.
 pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -523,7 +520,7 @@ fn command() -> Command {
         ))
 }
 
-/// A subcommand that takes the settings of a node and shows its cluster.
+/// Defines a subcommand that takes connection settings and shows the state of the cluster.
 fn shows(name: &'static str, about: &'static str) -> Command {
     let json = if name == "status" { " [--json]" } else { "" };
     let usage =
@@ -535,7 +532,7 @@ fn shows(name: &'static str, about: &'static str) -> Command {
         .arg(raw_words())
 }
 
-/// Words that are handed on as they are.
+/// Defines the trailing arguments that clap passes through unparsed.
 fn raw_words() -> Arg {
     Arg::new("directives")
         .num_args(0..)
@@ -570,12 +567,12 @@ mod tests {
     }
 
     #[test]
-    fn clap_has_nothing_to_complain_about() {
+    fn clap_command_definition_is_valid() {
         command().debug_assert();
     }
 
     #[test]
-    fn words_of_redis_server_are_handed_on_as_they_are() {
+    fn redis_server_arguments_are_passed_through_unchanged() {
         assert_eq!(serving(&[]).config().port, Some(6379));
         assert_eq!(
             serving(&["--port", "7777", "--bind", "127.0.0.1", "-::1"])
@@ -600,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_word_may_be_a_file_and_flags_override_it() {
+    fn first_argument_may_be_a_config_file_and_flags_override_it() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x.conf");
         std::fs::write(&file, "port 7000\nmaxclients 5").unwrap();
@@ -623,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn checking_help_and_version_work_wherever_they_stand() {
+    fn check_config_help_and_version_flags_work_in_any_position() {
         assert!(matches!(run(&["--check-config"]), Ok(Invocation::Check(_))));
         assert!(matches!(
             run(&["--port", "1", "--check-config"]),
@@ -644,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_directive_is_refused_with_what_was_probably_meant() {
+    fn unknown_directive_flag_is_rejected_with_a_suggestion() {
         let Err(Refusal::Config(error)) = run(&["--pot", "1"]) else {
             panic!()
         };
@@ -652,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn subcommands_have_their_own_words() {
+    fn subcommands_parse_their_own_arguments() {
         assert!(matches!(run(&["local"]), Ok(Invocation::Local(_))));
         assert!(matches!(
             run(&["local", "5", "--port", "7000"]),
@@ -696,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lines_of_containers_of_redis_start_a_node() {
+    fn redis_container_command_lines_start_a_node() {
         for server in [
             "redis-server",
             "valkey-server",
@@ -714,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_found_where_redis_cli_looks_for_it() {
+    fn password_defaults_to_the_rediscli_auth_variable() {
         let password = |words: &[&str]| {
             let words = ["redynamo", "status"]
                 .iter()
@@ -740,7 +737,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_neither_file_nor_subcommand_is_answered_with_what_was_probably_meant() {
+    fn unknown_subcommand_is_rejected_with_a_suggestion() {
         let Err(Refusal::Other(why)) = run(&["statsu"]) else {
             panic!()
         };
@@ -753,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn help_and_version_are_words_too() {
+    fn help_and_version_also_work_as_subcommands() {
         for words in [
             &["help"][..],
             &["version"],

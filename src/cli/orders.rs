@@ -21,9 +21,9 @@ use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 use crate::server::observe::survey::status::{bytes, duration, table};
 
-/// How often to ask how a change gets on.
+/// How often to poll the progress of a layout change.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// Characters of the bar that shows it.
+/// The width of the progress bar, in characters.
 const BAR: usize = 30;
 
 /// Subcommands that change the layout: name, arguments and help.
@@ -70,7 +70,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Subcommands that only ask, or do what was staged.
+/// Admin subcommands that need no confirmation: name, arguments and help.
 const QUESTIONS: &[(&str, &str, &str)] = &[
     (
         "layout",
@@ -124,21 +124,21 @@ pub(super) fn subcommands() -> impl Iterator<Item = Command> {
     })
 }
 
-/// A parsed subcommand of this module.
+/// A parsed admin subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
-    /// The subcommand and its words.
+    /// The subcommand and its arguments.
     words: Vec<String>,
-    /// Nobody is asked.
+    /// Skip the confirmation prompt.
     yes: bool,
-    /// A removal that has to wait for a member that is down is no error.
+    /// Succeed even if a removal is blocked by another member that is down.
     partial: bool,
-    /// For programs.
+    /// Print the output as JSON.
     json: bool,
 }
 
 impl Order {
-    /// Takes an order from the front of `words`; what is left are settings.
+    /// Removes and parses the subcommand's arguments from `words`, leaving the connection settings.
     pub(super) fn take(name: &str, words: &mut Vec<String>) -> Order {
         let own = words
             .iter()
@@ -152,7 +152,7 @@ impl Order {
             json: said("--json"),
         };
         order.words.extend(words.drain(..own));
-        // One flag accepts an incomplete result in every subcommand.
+        // For backup and restore, `--partial` is an alias of the `partial` argument.
         if order.partial && matches!(name, "backup" | "restore") && own > 0 {
             order.words.push("partial".to_owned());
         }
@@ -160,8 +160,7 @@ impl Order {
         order
     }
 
-    /// Carries out the order. The exit code is 1 if the cluster refuses or the user does not
-    /// confirm.
+    /// Runs the subcommand. The exit code is 1 if the cluster refuses or the user does not confirm.
     pub fn run(&self, entrance: &Entrance) -> ExitCode {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -184,7 +183,7 @@ impl Order {
         }
     }
 
-    /// What went wrong. A node that does not understand the words does not say which it wants, so that is added.
+    /// Formats an error, adding the subcommand's usage to a syntax error.
     fn complaint(&self, error: &io::Error) -> String {
         let error = error.to_string();
         let error = error.trim_start_matches("ERR ");
@@ -293,10 +292,10 @@ impl Order {
             .map_or(Ok(true), |why| Err(io::Error::other(why)))
     }
 
-    /// Shows what a change would move, asks whether it shall be, and follows it to its end.
+    /// Previews a layout change, asks for confirmation, and waits for the change to complete.
     ///
     /// # Errors
-    /// Another one that was begun elsewhere at the same time has won: only then is it known.
+    /// Fails if a concurrent layout change took precedence, which is detected only at the end.
     async fn change(
         &self,
         client: &mut NodeClient,
@@ -339,7 +338,7 @@ impl Order {
         Ok(true)
     }
 
-    /// Begins a change, or stages it and has it come next while another one is on its way, and follows it.
+    /// Starts a layout change and waits for it to complete. If another change is in progress, waits for that one first.
     async fn carry_out(
         &self,
         client: &mut NodeClient,
@@ -356,8 +355,7 @@ impl Order {
                 return Ok(stalled);
             }
             if let ["DYNAMO.replace", _, by] = change {
-                // A replaced node is no longer a member: only its partitions remain to be given
-                // away.
+                // The replaced node is already removed, so only its replacement still has to join.
                 words = vec!["DYNAMO.JOIN", *by];
             }
         }
@@ -388,10 +386,9 @@ impl Order {
         let _ = io::stdout().write_all(shown.as_bytes());
     }
 
-    /// Waits until a change is over, and tells people how it gets on. On a terminal that is one line.
+    /// Waits for a layout change to complete, printing its progress. On a terminal, one line is updated in place.
     ///
-    /// A change that `removes` members may still be staged, and does not wait for others that are down: they have often
-    /// failed together.
+    /// With `removes`, also waits for staged removals, but gives up if other members stay down: nodes often fail together.
     async fn follow(&self, client: &mut NodeClient, removes: bool) -> io::Result<Followed> {
         let live = io::stderr().is_terminal();
         let mut last = String::new();
@@ -428,10 +425,10 @@ impl Order {
     }
 }
 
-/// Why a change is no longer followed.
+/// The result of waiting for a layout change.
 enum Followed {
     Over,
-    /// These members are down.
+    /// The change is blocked by these members, which are down.
     WaitsFor(Vec<String>),
 }
 
@@ -457,7 +454,7 @@ fn agrees() -> io::Result<bool> {
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
-/// What a plan was about and is still staged.
+/// Returns the changes of `plan` that are still staged.
 fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     let staged = items(field(layout, "staged"));
     let left: Vec<String> = items(field(plan, "changes"))
@@ -468,7 +465,7 @@ fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     (!left.is_empty()).then(|| left.join(", "))
 }
 
-/// Nodes that are there and have no place in the layout: they have just come, wait to be given one, or were drained.
+/// Returns the live nodes that own no partitions, because they are new or were drained.
 fn without_part(layout: &Reply) -> Vec<String> {
     let nodes = items(field(layout, "nodes")).iter();
     let has_none = |node: &&Reply| {
@@ -480,7 +477,7 @@ fn without_part(layout: &Reply) -> Vec<String> {
         .collect()
 }
 
-/// How far a change has come; none if there is none.
+/// Formats the progress of the current layout change, if there is one.
 fn progress(transfers: &Reply) -> Option<String> {
     let change = field(transfers, "change");
     let done = int(field(change, "done"))?;
@@ -507,7 +504,7 @@ fn progress(transfers: &Reply) -> Option<String> {
     Some(line)
 }
 
-/// A reply as people read it: names with what they are, lists of alike things as tables.
+/// Formats a reply for display: maps as name-value lines, and lists of maps as tables.
 fn readable(reply: &Reply) -> String {
     let Reply::Map(pairs) = reply else {
         return match reply {
@@ -590,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_ends_where_settings_begin() {
+    fn subcommand_arguments_are_separated_from_connection_settings() {
         let (leave, settings) = order("leave", &["node-4", "--port", "7000", "--yes"]);
         assert_eq!(
             (leave.words, leave.yes, leave.json),
@@ -623,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn how_a_change_gets_on_is_one_line() {
+    fn layout_change_progress_is_formatted_as_one_line() {
         assert_eq!(
             progress(&transfers()).unwrap(),
             "[=======                       ] 64 of 256 partitions, about 3 MB left, 1 MB a second, 3 s to go; \
@@ -633,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_did_not_win_is_still_staged() {
+    fn planned_changes_that_remain_staged_are_reported() {
         let list =
             |all: &[&'static str]| Reply::array(all.iter().map(|one| Reply::bulk_static(one)));
         let plan = Reply::map([("changes", list(&["LEAVE b", "REPLICAS 5"]))]);
@@ -644,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_come_and_owns_nothing_is_seen() {
+    fn live_nodes_without_partitions_are_listed() {
         let node = |name: &'static str, live: bool, weight: Reply| {
             Reply::map([
                 ("node", Reply::bulk_static(name)),
@@ -664,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_are_lines_and_lists_of_maps_are_tables() {
+    fn maps_print_as_lines_and_lists_of_maps_as_tables() {
         let shown = readable(&transfers());
         assert!(
             shown.starts_with("bytes-per-second  1 MB\neta-ms            3000\n"),

@@ -1,14 +1,12 @@
-//! Printing that survives a closed pipe. `println!` panics there, and would end an order half way.
+//! Printing that ignores a closed pipe, where `println!` would panic and abort a subcommand halfway.
 
 use std::fmt::Display;
 use std::io::{Write, stderr, stdout};
 
-/// Writes a line to the standard output.
 pub fn print_line(line: impl Display) {
     let _ = writeln!(stdout(), "{line}");
 }
 
-/// Writes a line to the standard error.
 pub fn eprint_line(line: impl Display) {
     eprint(format_args!("{line}\n"));
 }

@@ -1,4 +1,4 @@
-//! Asking a node whether it answers, and waiting until it is ready.
+//! `redynamo ping` and `redynamo wait`: liveness and readiness checks.
 
 use std::io;
 use std::thread::sleep;
@@ -12,18 +12,18 @@ use super::survey::{Entrance, Own, connect};
 use crate::resp::Reply;
 use crate::resp::client_side::not_a_reply;
 
-/// What a node answers to PING: a line of RESP without its end, as `+PONG`.
+/// Sends `PING` and returns the RESP reply line without CRLF, such as `+PONG`.
 pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {
     Connection::open(entrance, timeout)
         .and_then(|connection| ask(connection).map_err(|error| silent_for(timeout, error)))
         .map_err(|error| with_cure(entrance, hung_up(entrance, error)))
 }
 
-/// How often to ask a node that is awaited.
+/// How often to poll a node for readiness.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until a node serves and has caught up, and the cluster has nothing more to wait for. Asks at least
-/// once; the error is what it lacked in the end.
+/// Waits until a node serves clients, has caught up, and reports nothing pending in the cluster. Polls at least once. On timeout,
+/// returns the last reason why it was not ready.
 pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
     let began = Instant::now();
     loop {
@@ -33,7 +33,7 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                 own if !own.text("restart_pending").is_empty() => {
                     own.text("restart_pending").to_owned()
                 }
-                // A node of 0.2.0 says no more than the next two.
+                // Version 0.2.0 reports only the next two conditions.
                 own if !own.text("writes_refused").is_empty() => {
                     format!("it takes no writes: {}", own.text("writes_refused"))
                 }
@@ -45,7 +45,7 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                     return Ok(());
                 }
             },
-            // Time does not mend that.
+            // Retrying cannot fix a permission error.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(error.to_string());
             }
@@ -61,7 +61,7 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
     }
 }
 
-/// A member that is down may never return, so it is not waited for.
+/// Warns if members are down and one more failure would lose a quorum. They may never return, so `wait` does not wait for them.
 fn warn_of_missing_nodes(own: &Own) {
     let (live, all) = (own.number("nodes_live"), own.number("nodes"));
     if live < all && own.number("failures_tolerated") < 1.0 {
@@ -71,7 +71,7 @@ fn warn_of_missing_nodes(own: &Own) {
     }
 }
 
-/// Whether an answer comes from a node that serves: one that wants a password first does.
+/// Returns whether a reply to `PING` shows that the node is serving. An authentication error counts as serving.
 pub fn is_serving(answer: &str) -> bool {
     let code = answer.strip_prefix('-').map(ErrorCode::of_text);
     answer == "+PONG" || matches!(code, Some(ErrorCode::NoAuth | ErrorCode::NoPermission))
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_one_line() {
+    fn ping_returns_only_the_first_reply_line() {
         assert_eq!(answered(b"+PONG\r\n+more\r\n").unwrap(), "+PONG");
         assert_eq!(
             answered(b"").unwrap_err().kind(),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_wants_a_password_serves_and_one_that_loads_does_not() {
+    fn noauth_reply_counts_as_serving_and_loading_does_not() {
         assert!(is_serving("+PONG"));
         assert!(is_serving("-NOAUTH Authentication required."));
         assert!(!is_serving("-LOADING"));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_there_is_an_error() {
+    fn ping_to_a_closed_port_fails() {
         let free = TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()

@@ -1,4 +1,4 @@
-//! `redynamo scrub`: has all nodes check their stored data, and waits for the results.
+//! `redynamo scrub`: verifies the stored data on all nodes and waits for the results.
 
 use std::io;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::storage::DAMAGE_HELP;
 /// How often to ask whether a node has finished.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One row for each node, and whether all data is intact now.
+/// Scrubs all nodes. Returns one report row per node, and whether all data is intact afterwards.
 pub(super) async fn run(entrance: &Entrance, client: &mut NodeClient) -> io::Result<(Reply, bool)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let mut nodes: Vec<_> = items(&members).iter().map(SurveyedNode::of).collect();

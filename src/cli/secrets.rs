@@ -1,7 +1,7 @@
 //! Keeping passwords out of the process list, where every user of the machine can read a command line.
 //!
-//! A program that was given some starts again in its own place with `(hidden-N)` for each, and finds them in its
-//! environment, which only its own user can read.
+//! If its arguments contain secrets, the program re-executes itself with `(hidden-N)` in place of each. The secrets move to the
+//! environment, which other users cannot read.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -10,7 +10,7 @@ use std::process::Command;
 use super::output::eprint_line;
 use crate::config::{HIDDEN_PREFIX, find};
 
-/// The words with a placeholder for each secret, and the variables that hold those.
+/// Returns the arguments with a placeholder for each secret, and the environment variables that hold the secrets.
 pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
     let is_secret = |flag: &str| {
         matches!(flag, "-a" | "--pass")
@@ -51,7 +51,7 @@ fn number_of(word: &str) -> Option<usize> {
         .ok()
 }
 
-/// A word as it was typed.
+/// Replaces a `(hidden-N)` placeholder with its secret from the environment.
 pub(super) fn reveal(word: OsString, environment: &[(String, String)]) -> Result<OsString, String> {
     let Some(number) = word.to_str().and_then(number_of) else {
         return Ok(word);
@@ -64,7 +64,7 @@ pub(super) fn reveal(word: OsString, environment: &[(String, String)]) -> Result
     ))
 }
 
-/// Returns only if the command line has no secrets, or they cannot be hidden.
+/// Re-executes the program with the secrets in its arguments hidden. Returns only if there are none or the exec fails.
 pub fn hide() {
     let words: Vec<String> = std::env::args_os()
         .map(OsString::into_string)
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_hidden_however_they_are_given_and_come_back() {
+    fn secrets_in_any_argument_form_are_hidden_and_restored() {
         let typed = "redis://:hush@x,--requirepass,--hush,--cluster-secret=hush,--tls-key-file-pass hush,-a,hush,--user,app,>hush,--port,1";
         let typed: Vec<String> = typed.split(',').map(str::to_owned).collect();
         let (shown, variables) = conceal(&typed);

@@ -1,4 +1,4 @@
-//! What all nodes of a cluster say of themselves and of each other, asked at once: what `status`, `top` and `doctor` show.
+//! Queries the state of all nodes concurrently, for `status`, `top` and `doctor`.
 
 use std::io;
 use std::path::Path;
@@ -22,21 +22,19 @@ use crate::tls::{self, TlsError};
 /// Settings that `doctor` compares.
 const SETTINGS: &str = "*";
 
-/// The node that the command line connects to, and how.
+/// The address, credentials and TLS settings for connecting to a node.
 #[derive(Debug, Clone, Default)]
 pub struct Entrance {
     /// `host:port` of a node, or the path of its Unix socket, which has a slash.
     pub address: String,
     /// The user to log in as; none for `default`.
     pub user: Option<String>,
-    /// Its password.
     pub password: Option<String>,
-    /// How TLS is spoken, if it is.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
 impl Entrance {
-    /// The node of these settings, with TLS if they have a port for it or if it is `wanted`.
+    /// Returns the connection parameters for the node that `config` describes. Uses TLS if it has a TLS port or `wanted` is set.
     pub fn of(config: &Config, wanted: bool) -> Result<Entrance, TlsError> {
         let address = config.tls_address();
         let mut entrance = Entrance {
@@ -60,17 +58,17 @@ impl Entrance {
         Ok(entrance)
     }
 
-    /// Connects to a Unix socket instead.
+    /// Replaces the address with the path of a Unix socket.
     pub fn use_socket(&mut self, path: &Path) {
         self.address = Path::new(".").join(path).display().to_string();
     }
 
-    /// The way into another node of the cluster.
+    /// Returns the connection parameters for another node of the cluster.
     pub fn at(&self, node: &SurveyedNode) -> Entrance {
         let address = if self.tls.is_some() && !node.tls_address.is_empty() {
             &node.tls_address
         } else if node.address.ends_with(":0") {
-            // A node without a port is alone.
+            // A node without a TCP port has no peers, so it is the connected node.
             &self.address
         } else {
             &node.address
@@ -83,10 +81,10 @@ impl Entrance {
 }
 
 impl Survey {
-    /// Asks the first node for the members, and then surveys each of them.
+    /// Fetches the member list from the node at `entrance`, then queries each member.
     ///
     /// # Errors
-    /// The first node does not answer.
+    /// Fails if the node at `entrance` does not respond.
     pub async fn make(entrance: &Entrance) -> io::Result<Survey> {
         let at = Instant::now();
         let first = entrance.clone();
@@ -97,7 +95,7 @@ impl Survey {
         let own = &own;
         let asked = items(&members).iter().map(|member| async move {
             let node = SurveyedNode::of(member);
-            // The first node may be in reach only at the address that the user gave, as through a tunnel.
+            // Reuse the first node's report: behind a tunnel, its announced address may be unreachable.
             let own = if *field(member, "myself") == Reply::Bool(true) {
                 Ok(own.clone())
             } else {
@@ -146,7 +144,7 @@ pub(super) fn connect_to(entrance: &Entrance, member: &SurveyedNode) -> io::Resu
     Ok(client)
 }
 
-/// Checks that this reply to `DYNAMO.NODES` is that of `member`.
+/// Checks that a `DYNAMO.NODES` reply came from `member`.
 fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
     let is_itself = |node: &&Reply| *field(node, "myself") == Reply::Bool(true);
     match items(members).iter().find(is_itself).map(SurveyedNode::of) {
@@ -161,11 +159,11 @@ fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
     check_identity(&members, member).map(|()| own)
 }
 
-/// The members that a node knows, and what it says of itself.
+/// Fetches a node's member list and its own status.
 fn report(client: &mut NodeClient) -> io::Result<(Reply, Own)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let info = client.ask(&["INFO", "everything"])?;
-    // A user who only watches may lack these rights, and CONFIG may be renamed.
+    // A monitoring user may lack permission for these commands, and CONFIG may be renamed.
     let mut optional = |words: &[&str]| {
         client.ask(words).or_else(|error| match error.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::Other => Ok(Reply::Nil),

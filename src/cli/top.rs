@@ -1,4 +1,4 @@
-//! `redynamo top`: the cluster, live. Asks all nodes once a second; q ends it.
+//! `redynamo top`: a live view of the cluster that polls all nodes once a second.
 
 use std::io::{self, stdout};
 use std::time::Duration;
@@ -19,13 +19,13 @@ use super::survey::{Entrance, Own, Survey};
 use crate::server::observe::survey::doctor::{Grade, findings};
 use crate::server::observe::survey::status::{bytes, contents, duration, line};
 
-/// Between two looks at the cluster, and between two looks at the keyboard.
+/// The polling intervals for the cluster and for the keyboard.
 const EVERY: Duration = Duration::from_secs(1);
 const KEYS_EVERY: Duration = Duration::from_millis(50);
-/// Keys that are shown as hot.
+/// The number of hot keys shown.
 const HOT_KEYS: usize = 9;
 
-/// What is counted, and shown as so many a second: title, and the line of INFO.
+/// The counters shown as per-second rates: title and `INFO` field.
 const RATES: [(&str, &str); 9] = [
     ("forwards", "forwards"),
     ("repaired by reads", "repaired_by_read"),
@@ -38,7 +38,7 @@ const RATES: [(&str, &str); 9] = [
     ("outcome unknown", "unknown_outcomes"),
 ];
 
-/// The state of the screen: the last two surveys, the later one first, or why there is none.
+/// The state of the screen: the last two poll results, and the error if the latest poll failed.
 #[derive(Debug, Default)]
 struct Screen {
     now: Option<Survey>,
@@ -46,7 +46,7 @@ struct Screen {
     trouble: Option<String>,
 }
 
-/// Shows the cluster until the user presses q, whether or not it answers.
+/// Shows the cluster until the user presses q, even while it is unreachable.
 pub async fn run(entrance: &Entrance) -> io::Result<()> {
     let keys = termion::async_stdin().keys();
     let output = stdout().into_raw_mode()?.into_alternate_screen()?;
@@ -66,7 +66,7 @@ async fn until_ended(mut keys: impl Iterator<Item = io::Result<Key>>) {
     }
 }
 
-/// Looks and draws again and again; ends only if the terminal fails.
+/// Polls the cluster and redraws in a loop. Returns only on a terminal error.
 async fn watch(entrance: &Entrance, mut terminal: Terminal<impl Backend>) -> io::Result<()> {
     let mut screen = Screen::default();
     let mut next = Instant::now();
@@ -89,7 +89,7 @@ impl Screen {
         }
     }
 
-    /// How much something that INFO counts grew, all nodes together, a second.
+    /// Returns the per-second rate of an `INFO` counter, summed over all nodes.
     fn rate(&self, name: &str) -> f64 {
         let (Some(now), Some(before)) = (&self.now, &self.before) else {
             return 0.0;
@@ -103,14 +103,14 @@ impl Screen {
             let (_, earlier) = before
                 .answered()
                 .find(|(earlier, _)| earlier.name == node.name)?;
-            // A node that began anew counts from 0 again.
+            // A restart resets a node's counters.
             Some((own.number(name) - earlier.number(name)).max(0.0))
         });
-        // A sum of nothing is -0.
+        // An empty float sum is -0.0; adding 0.0 drops the sign.
         (0.0 + grown.sum::<f64>()) / seconds
     }
 
-    /// Keys that are used most, all nodes together.
+    /// Returns the most accessed keys across all nodes.
     fn hot_keys(&self) -> Vec<(String, f64)> {
         let mut all = std::collections::BTreeMap::<&str, f64>::new();
         let reported = self
@@ -174,7 +174,7 @@ fn draw(frame: &mut Frame, screen: &Screen) {
     );
 }
 
-/// No column is cut: the last ones are left out where `width` is too small.
+/// Builds the table of nodes. Trailing columns that do not fit in `width` are omitted rather than truncated.
 fn nodes_table(survey: &Survey, width: u16) -> Table<'static> {
     let titles = [
         "NODE",
@@ -218,14 +218,14 @@ fn nodes_table(survey: &Survey, width: u16) -> Table<'static> {
         .block(Block::bordered().title("Nodes"))
 }
 
-/// Names with something to the right of each.
+/// Builds a two-column table of names and values.
 fn pairs(title: &'static str, all: impl IntoIterator<Item = (String, String)>) -> Table<'static> {
     let rows = all.into_iter().map(|(name, value)| Row::new([name, value]));
     Table::new(rows, [Constraint::Fill(3), Constraint::Fill(2)])
         .block(Block::bordered().title(title))
 }
 
-/// How far a node is with what it takes over, or else what it may spend on repairs now, and why.
+/// Describes a node's partition transfer progress, or else its background throttle rate and the reason for it.
 fn work_of(own: &Own) -> String {
     let left = own.number("transfer_partitions_left");
     match own.text("background_reason") {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_cuts_no_name() {
+    fn narrow_terminal_does_not_truncate_node_names() {
         let mut survey = cluster();
         survey.nodes[1].name = "cache-eu-west-1b-6379".into();
         let mut terminal = Terminal::new(TestBackend::new(80, 8)).unwrap();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn two_looks_make_rates_and_a_node_that_is_away_is_seen() {
+    fn top_shows_rates_between_two_polls_and_unreachable_nodes() {
         let mut screen = Screen::default();
         assert!(drawn(&screen).contains("asking"));
         let mut first = cluster();

@@ -15,7 +15,7 @@ pub(super) struct NodeUrl {
 }
 
 impl NodeUrl {
-    /// Takes the flag out of `words`. Subcommands concern all databases, so only the URL of the first one is accepted.
+    /// Removes and parses `-u URL` from `words`. Subcommands apply to all databases, so a database other than 0 is rejected.
     pub(super) fn take(words: &mut Vec<String>) -> Result<Option<NodeUrl>, Refusal> {
         let Some(url) = take_value(words, "-u") else {
             return Ok(None);
@@ -35,7 +35,7 @@ impl NodeUrl {
         }
     }
 
-    /// Overrides what the settings say.
+    /// Overrides the address and credentials in `entrance` with those of the URL.
     pub(super) fn apply(self, entrance: &mut Entrance) {
         entrance.address = self.named.address;
         entrance.user = self.named.user.or(entrance.user.take());
@@ -43,7 +43,7 @@ impl NodeUrl {
     }
 }
 
-/// What follows the scheme. As with redis-cli, a login without a colon is a password.
+/// Parses the part of a URL after the scheme. As in redis-cli, a login without a colon is a password.
 pub(super) fn parse_url(rest: &str) -> Option<(Entrance, Option<u64>)> {
     let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
     let (user, password) = login.split_once(':').unwrap_or(("", login));

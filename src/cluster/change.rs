@@ -1,7 +1,7 @@
-//! A change of layout, and how far it has come.
+//! A layout change and its progress.
 //!
-//! Owners of a partition are replaced in steps, so that any two nodes, whatever each has heard, are at most one step apart,
-//! and neighbouring steps go together:
+//! The owners of a partition are replaced in phases. Any two nodes are at most one phase apart, and adjacent phases are
+//! compatible:
 //!
 //! ```text
 //!             writes reach W of      reads ask        until
@@ -11,25 +11,22 @@
 //! settled     the new owners         the new
 //! ```
 //!
-//! A member says how far it has come once nothing is under way any more that it began earlier ([`LayoutStep`]). New owners pull
-//! when all members are joint: nobody writes past them then, so what they have after that stays whole. A partition flips
-//! as soon as its new owners say that they hold it; the change is over when all members have flipped everything, and then
-//! the old owners give back what they have, as stand-ins do.
+//! A member reports a phase ([`LayoutStep`]) once all commands that it started in earlier phases have ended. New owners pull data
+//! when all members are joint: no write bypasses them from then on, so their copy stays complete. A partition flips as soon as
+//! its new owners report that they hold it. The change ends when all members have flipped all partitions. The old owners then
+//! hand off their data, as stand-ins do.
 //!
-//! **No vote.** Of two layouts that follow the same one, the one with the greater hash wins
-//! wherever they meet, and nothing flips before all members are joint for the same. A member
-//! proposes only while it knows of no change, and takes over another's proposal only if that one
-//! wins: so once all are joint for a layout, nobody can come with one that beats it. A member that
-//! is away therefore holds a change up until it is back or has been removed; and a removal counts
-//! when all others have heard of it, since until then one of them might listen to the member that
-//! was removed. Where all new owners are removed others take their places ([`Course`]), and old
-//! ones stay in force until those hold what there is.
+//! **No vote.** Of two layouts with the same parent, the one with the greater hash wins, and nothing flips before all members are
+//! joint for the same layout. A member proposes only while it knows of no change, and adopts another proposal only if that
+//! proposal wins. So once all members are joint for a layout, no other can beat it. An unreachable member therefore blocks a
+//! change until it returns or is removed. A removal counts once all other members know of it, since until then one of them might
+//! accept messages from the removed member. If all new owners are removed, other nodes replace them ([`Course`]), and the old
+//! owners stay active until the replacements hold the data.
 //!
-//! Everything merges: in any order, however often (the laws are tested below). The experiment is `tests/library/causality`'s.
+//! Merging this state is commutative, associative and idempotent. `tests/library/causality` models the protocol.
 //!
-//! A quorum of members would not do in place of all: a member that slept through the change could go on with the old
-//! layout. Every command holds a reference to the ownership epoch in which it began, which is how a member knows that earlier
-//! commands have ended.
+//! All members must take part, not just a quorum: a member that missed the change could keep using the old layout. Every command
+//! holds a reference to the ownership epoch in which it started, so a member can detect when earlier commands have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,52 +37,52 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Layout;
 
-/// How far a member has come, with nothing under way that it began before.
+/// The phase of a layout change that a member has reached. Its commands from earlier phases have all ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LayoutStep {
-    /// Its writes reach a quorum of the old owners and one of the new.
+    /// The member's writes reach a quorum of both the old and the new owners.
     Joint = 1,
-    /// It reads from the new owners, everywhere.
+    /// The member reads all partitions from their new owners.
     Flipped = 2,
 }
 
-/// What a member has said of itself: how many removals of members it knew of, and its step. What it says knowing of more
-/// counts, even if it has to go back by it.
+/// A member's progress report: the number of member removals that it knew of, and its phase. A report with more removals wins,
+/// even if its phase is earlier.
 type StepReport = (u64, LayoutStep);
 
-/// A layout on its way.
+/// A layout change in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayoutChange {
-    /// The layout that is to be.
+    /// The target layout.
     pub next: Arc<Layout>,
     reported: BTreeMap<NodeId, StepReport>,
-    /// By new owner: in which of its lives, and of which partitions it holds all that the old owners had.
+    /// For each new owner: its incarnation, and the partitions that it has fully copied from the old owners.
     holds: BTreeMap<NodeId, (u64, BTreeSet<Partition>)>,
     flipped: BTreeSet<Partition>,
 }
 
-/// The participants of a change: its members, with their lives, and how many were removed.
+/// The members that take part in a layout change.
 pub struct Present {
-    /// By id: in which life it is.
+    /// The incarnation of each member.
     pub incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
     pub removed: u64,
 }
 
-/// A change as the remaining members go through it.
+/// A layout change, adjusted for members that were removed since it was proposed.
 pub struct Course {
-    /// The layout on its way out.
+    /// The layout that is being replaced.
     pub settled: Arc<Layout>,
-    /// What will be in force: [`LayoutChange::next`], but for regions that would have nobody left ([`crate::ring::replacements`]).
+    /// The effective target layout: [`LayoutChange::next`], with [`crate::ring::replacements`] for regions whose owners were all
+    /// removed.
     pub next: Arc<Layout>,
-    /// Partitions that get other owners.
+    /// The partitions whose owners change.
     pub changing: Vec<Partition>,
-    /// The participants.
     pub present: Present,
 }
 
 impl Course {
-    /// Of the partitions that get other owners, those that have not yet.
+    /// Returns the changing partitions that have not switched to their new owners yet.
     pub fn left<'a>(&'a self, change: &'a LayoutChange) -> impl Iterator<Item = Partition> + 'a {
         self.changing
             .iter()
@@ -95,7 +92,7 @@ impl Course {
 }
 
 impl LayoutChange {
-    /// A change that nobody has heard of yet.
+    /// Starts a change to the layout `next`.
     pub fn to(next: Layout) -> LayoutChange {
         LayoutChange {
             next: Arc::new(next),
@@ -105,8 +102,8 @@ impl LayoutChange {
         }
     }
 
-    /// Whether the new owners of a partition are in force, as far as is known here. Replacements of
-    /// removed owners are not in force before one of them holds it.
+    /// Returns whether a partition is known to have switched to its new owners. Replacements for removed owners take over only
+    /// once one of them holds the partition.
     pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
         let owners = course.next.owners(partition);
         let is_held = || {
@@ -117,7 +114,7 @@ impl LayoutChange {
         self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
     }
 
-    /// Says how far a member has come; whether that was news.
+    /// Records a member's progress. Returns whether the record changed.
     pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
         let reported = self.reported.get(&member).copied();
         let now = reported.max(Some((removed, step)));
@@ -125,7 +122,7 @@ impl LayoutChange {
         reported != now
     }
 
-    /// Members that have not come as far as `step`, or have not heard of all removals.
+    /// Returns the members that have not reached `step`, or do not know of all member removals.
     pub fn behind<'a>(
         &'a self,
         step: LayoutStep,
@@ -143,7 +140,7 @@ impl LayoutChange {
             .copied()
     }
 
-    /// A new owner in its life holds all of these partitions; whether that was news.
+    /// Records that this incarnation of a new owner has fully copied `partitions`. Returns whether any was added.
     pub fn hold(
         &mut self,
         owner: NodeId,
@@ -163,7 +160,8 @@ impl LayoutChange {
         held.1.len() != before
     }
 
-    /// Whether an owner holds all of a partition. What it said in a former life does not count: its disk may be another.
+    /// Returns whether an owner has fully copied a partition. Reports from earlier incarnations are ignored, since the disk may
+    /// have been replaced.
     pub fn is_held(&self, owner: NodeId, partition: Partition, present: &Present) -> bool {
         let held = self
             .holds
@@ -172,7 +170,7 @@ impl LayoutChange {
         held.is_some_and(|(_, partitions)| partitions.contains(&partition))
     }
 
-    /// Flips the partitions whose new owners hold them; whether there were any.
+    /// Switches every partition that its new owners have copied over to them. Returns whether any was switched.
     pub fn flip(&mut self, course: &Course) -> bool {
         let present = &course.present;
         let ready = |partition: &Partition| {
@@ -187,7 +185,7 @@ impl LayoutChange {
         !ready.is_empty()
     }
 
-    /// Takes over what another node knows of a change of the same layout. The greater hash wins.
+    /// Merges another node's state of a change from the same parent layout. If the target layouts differ, the greater hash wins.
     pub fn merge(&mut self, other: &LayoutChange) {
         if self.next != other.next {
             if other.next.hash() > self.next.hash() {
@@ -205,7 +203,6 @@ impl LayoutChange {
         self.flipped.extend(&other.flipped);
     }
 
-    /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
         put_bytes(out, &self.next.encode());
         put_varint(out, self.reported.len() as u64);
@@ -223,7 +220,7 @@ impl LayoutChange {
         put_partitions(out, &self.flipped);
     }
 
-    /// Reads what [`LayoutChange::put`] wrote.
+    /// Decodes the output of [`LayoutChange::put`].
     pub fn read(reader: &mut Reader) -> Decoded<LayoutChange> {
         let next = Layout::decode(&reader.bytes()?)?;
         let reported = (0..reader.count()?).map(|_| {

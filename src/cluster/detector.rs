@@ -1,13 +1,12 @@
-//! Which peers are down: a local opinion, of what this node itself has heard. Time is an argument.
+//! The failure detector. Each node judges its peers by the replies that it receives itself. The caller supplies the time.
 //!
-//! Phi-accrual (Hayashibara et al. 2004): from the intervals between a peer's answers follows how unlikely its present
-//! silence is; phi is the power of ten. A peer that becomes suspect is asked four times as often, so that a lossy network
-//! has many chances to prove it alive before phi says that it is away. Silence for as long as the operator's setting is
-//! the end of it in any case.
+//! Phi-accrual (Hayashibara et al. 2004): the intervals between a peer's replies give the probability of its current silence, and
+//! phi is -log10 of that probability. A suspect peer is pinged four times as often, so it has many chances to reply over a lossy
+//! network. A peer that is silent for the configured timeout is down regardless of phi.
 //!
-//! Evidence goes before silence: a link that breaks or a call that is not answered makes a peer suspect at once; one that
-//! cannot even be asked, twice in a row, or that refuses a connection, is away. What others have heard
-//! ([`Detector::testified`]) is shown to the operator and decides nothing: liveness is whether *this* node reaches it.
+//! Errors act faster than silence. A broken link or an unanswered call makes a peer suspect at once. A refused connection, or two
+//! consecutive failures to send, mark it as down. Reports from other nodes ([`Detector::testified`]) are only shown to the
+//! operator: a peer is live if *this* node reaches it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,55 +18,53 @@ use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 
-/// From this phi on a peer is away: its silence had a chance of one in a hundred millions.
+/// The phi threshold at which a peer is down: a live peer is silent this long with a probability of 10^-8.
 const AWAY: f64 = 8.0;
-/// From this phi on it is suspect.
+/// The phi threshold at which a peer is suspect.
 const SUSPECT: f64 = 1.0;
-/// The highest phi that is told.
+/// The upper bound of reported phi values.
 const MOST: f64 = 99.0;
-/// How many intervals are remembered.
+/// The number of reply intervals kept for each peer.
 const WINDOW: usize = 64;
-/// How many pings go to a peer within the longest silence that it is forgiven; to one that is suspect.
+/// Pings per failure timeout: to a healthy peer, and to a suspect peer.
 const PINGS: (u32, u32) = (8, 32);
 
-/// How a node is, as it says itself.
+/// The health that a node reports about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Health {
-    /// It holds what its partitions' owners should, and may coordinate.
+    /// The node has caught up on its partitions and may coordinate.
     pub ready: bool,
-    /// It counts in quorums: it has lost nothing that it acknowledged, and its store has not failed (see
-    /// rule 6 (amnesia)).
+    /// The node counts in quorums: it has lost no acknowledged write, and its store has not failed (see rule 6 (amnesia)).
     pub votes: bool,
-    /// What its store takes. Only probes and `status` go by this; a node of 0.2.0 neither sends nor reads it.
+    /// Which writes the node's store accepts. Only probes and `status` use this field; a 0.2.0 node neither sends nor reads it.
     pub room: DiskRoom,
 }
 
-/// Which writes a node's store takes.
+/// Which writes a node's store accepts, given its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DiskRoom {
-    /// All.
+    /// The store accepts all writes.
     #[default]
     Enough,
-    /// Deletions, and the writes that other nodes coordinate.
+    /// The store accepts only deletions and writes that other nodes coordinate.
     Short,
-    /// None: its disk is full, or has failed.
+    /// The store accepts no writes: the disk is full or has failed.
     Full,
 }
 
 impl Health {
-    /// Of a node that serves.
+    /// The health of a fully operational node.
     pub const WELL: Health = Health {
         ready: true,
         votes: true,
         room: DiskRoom::Enough,
     };
 
-    /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u8(u8::from(self.ready) | u8::from(self.votes) << 1 | (self.room as u8) << 2);
     }
 
-    /// Reads what [`Health::put`] wrote.
+    /// Decodes the output of [`Health::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Health> {
         let bits = reader.u8()?;
         Ok(Health {
@@ -82,32 +79,32 @@ impl Health {
     }
 }
 
-/// Evidence against a peer, short of proof.
+/// An error which suggests, but does not prove, that a peer is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doubt {
     /// A call was not answered, or the link broke.
     Unanswered,
-    /// A call could not even be sent.
+    /// A call could not be sent.
     Unsent,
 }
 
-/// What is believed of a peer, for people.
+/// The status of a peer, as shown to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It answers.
+    /// The peer responds.
     Live,
-    /// It did until a moment ago.
+    /// The peer responded until recently.
     Suspect,
-    /// It is away from here, and others reach it: the network is cut.
+    /// This node cannot reach the peer, but others can: the network is partitioned.
     Cut,
-    /// It is away, and nobody that was asked reaches it.
+    /// Neither this node nor any node that it asked can reach the peer.
     Dead,
-    /// It is away, and nobody else is there to be asked.
+    /// This node cannot reach the peer, and has no report about it from other nodes.
     Away,
 }
 
 impl Verdict {
-    /// In one word.
+    /// Returns the display name.
     pub fn word(self) -> &'static str {
         match self {
             Verdict::Live => "live",
@@ -119,69 +116,66 @@ impl Verdict {
     }
 }
 
-/// An opinion on a peer with its reasons.
+/// The status of a peer, with the evidence for it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Opinion {
-    /// In a word.
     pub verdict: Verdict,
-    /// How unlikely its silence is: the power of ten, at most 99.
+    /// The suspicion level: -log10 of the probability of the peer's silence, at most 99.
     pub phi: f64,
-    /// How long ago it last answered; none if it never did, or refuses connections.
+    /// The time since the peer's last reply; `None` if it never replied or refuses connections.
     pub silence: Option<Duration>,
-    /// How it says that it is.
+    /// The health that the peer last reported.
     pub health: Health,
-    /// By how many milliseconds its clock is ahead of this node's; none if it never answered.
+    /// How far the peer's clock is ahead of this node's; `None` if the peer never replied.
     pub ahead_ms: Option<i64>,
-    /// Others that reach it, as they said when they were asked.
+    /// The nodes that reported that they can reach the peer.
     pub reached_by: Vec<NodeId>,
-    /// Others that do not.
+    /// The nodes that reported that they cannot reach the peer.
     pub missed_by: Vec<NodeId>,
 }
 
-/// What this node has heard of another.
+/// The failure detector's state for one peer.
 #[derive(Debug, Default)]
 struct Peer {
-    /// When it last answered; none if it never did, or has been found away since. On the clock of
-    /// the asking node.
+    /// The local time of the peer's last reply; `None` if it never replied or has since been found down.
     at: Option<Duration>,
-    /// It has answered, or failed to.
+    /// At least one attempt to contact the peer has succeeded or failed.
     tried: bool,
-    /// Milliseconds between its last answers.
+    /// Milliseconds between the peer's recent replies.
     intervals: VecDeque<u64>,
-    /// What they come to, once a caller has asked since the last one: opinions are formed far more
-    /// often than answers come.
+    /// The mean and deviation of `intervals`, cached because they are read far more often than replies arrive.
     rhythm: Cell<Option<(f64, f64)>>,
     health: Health,
-    /// By how many milliseconds its clock was ahead when it last answered.
+    /// How far the peer's clock was ahead at its last reply.
     ahead_ms: Option<i64>,
-    /// When it last asked how this node is and said that it takes it for live.
+    /// When the peer last sent a ping stating that it considers this node live.
     asked: Option<Duration>,
-    /// When it was last pinged.
+    /// When the peer was last pinged.
     pinged: Option<Duration>,
-    /// When others were last asked about it.
+    /// When other nodes were last asked whether they reach the peer.
     probed: Option<Duration>,
-    /// A call went unanswered since it last answered.
+    /// A call has failed since the peer's last reply.
     doubted: bool,
-    /// When a call could not be sent, first since it last answered.
+    /// The time of the first send failure since the peer's last reply.
     unsent: Option<Duration>,
-    /// When it refused a connection, or could not even be asked, if it has not answered since.
+    /// When the peer refused a connection or sends to it kept failing. A reply clears this field.
     refused: Option<Duration>,
     /// When the peer last reported the members that it does not reach, and those members.
     misses: Option<(Duration, Vec<NodeId>)>,
-    /// The witnesses asked about the peer: when, and whether each reaches it.
+    /// For each node asked about the peer: when it was asked, and whether it reaches the peer.
     testimony: BTreeMap<NodeId, (Duration, bool)>,
 }
 
-/// Opinions on all other nodes.
+/// Tracks the liveness of all peers.
 #[derive(Debug)]
 pub struct Detector {
-    /// Silence that is forgiven at most.
+    /// The longest silence before a peer is considered down.
     timeout: Duration,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 impl Detector {
-    /// A detector that takes a peer for away after a silence of `timeout` at the latest.
+    /// Creates a detector that considers a peer down after at most `timeout` of silence.
     pub fn new(timeout: Duration) -> Detector {
         Detector {
             timeout,
@@ -189,23 +183,23 @@ impl Detector {
         }
     }
 
-    /// `node` answered at `now`, and says how it is.
+    /// Records a reply from `node` and the health that it reported.
     pub fn answered(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
         self.peer(node).health = health;
     }
 
-    /// The clock of `node` is ahead by so many milliseconds; answers what was known before.
+    /// Records the clock offset of `node`. Returns the previous offset.
     pub fn compared(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
         self.peer(node).ahead_ms.replace(ahead_ms)
     }
 
-    /// By how much it was ahead when it was last compared.
+    /// Returns the last measured clock offset of `node`.
     pub fn ahead_ms(&self, node: NodeId) -> Option<i64> {
         self.peers.get(&node).and_then(|peer| peer.ahead_ms)
     }
 
-    /// `node` is there at `now`: it answered, whatever it was asked.
+    /// Records that `node` replied to any request at `now`.
     pub fn note_response(&mut self, node: NodeId, now: Duration) {
         let timeout = self.timeout;
         let peer = self.peer(node);
@@ -213,7 +207,7 @@ impl Detector {
             .at
             .replace(now)
             .map(|before| now.saturating_sub(before));
-        // A return is no interval of a peer that is well.
+        // Ignore the gap of an outage: it is not a normal reply interval.
         if let Some(interval) = interval.filter(|interval| *interval <= timeout) {
             peer.intervals.push_back(interval.as_millis() as u64);
             peer.rhythm.set(None);
@@ -226,20 +220,19 @@ impl Detector {
         peer.testimony.clear();
     }
 
-    /// `node` is another one since it started anew: how it is, it has yet to say.
+    /// Resets the health of `node` after it has restarted.
     pub fn began(&mut self, node: NodeId) {
         self.peer(node).health = Health::default();
     }
 
-    /// `node` said at `now` which members it does not reach; nothing if it knows of others than
-    /// this node does.
+    /// Records which members `node` reported as unreachable. `misses` is `None` if its member list differs from this node's.
     pub fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
 
-    /// One of `others` that is live and reaches `node`, as it said a moment ago. Where only a link is broken, everybody so goes on
-    /// to take the same node for the coordinator. One that refuses connections has most likely ended: then others count only once
-    /// they must have noticed as well.
+    /// Returns a live node among `others` that recently reported reaching `node`. Relaying through it lets all nodes keep the
+    /// same coordinator when only one link is broken. If `node` refused a connection it has probably stopped, so reports count
+    /// only once their senders have had time to notice.
     pub fn way_to(
         &self,
         node: NodeId,
@@ -256,13 +249,13 @@ impl Detector {
         others.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
     }
 
-    /// Everybody is to be pinged at once: there is something to tell.
+    /// Makes a ping to every peer due at once, to spread a state change.
     pub fn hurry(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
-    /// `node` asked at `now` how this node is, and says whether it takes this node for live. That does not make it live:
-    /// it must be reachable as well.
+    /// Records a ping from `node`; `sees_me` is whether it considers this node live. This does not make `node` live, since it may
+    /// be unreachable from here.
     pub fn asked(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
         let peer = self.peer(node);
         if sees_me {
@@ -273,7 +266,7 @@ impl Detector {
         }
     }
 
-    /// Whether `node` said within the timeout that it takes this node for live.
+    /// Returns whether `node` reported within the timeout that it considers this node live.
     pub fn has_asked(&self, node: NodeId, now: Duration) -> bool {
         self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
     }
@@ -283,7 +276,7 @@ impl Detector {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
 
-    /// Whether `node` said after `since` that it takes this node for live.
+    /// Returns whether `node` reported after `since` that it considers this node live.
     pub fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
         self.peers
             .get(&node)
@@ -291,16 +284,16 @@ impl Detector {
             .is_some_and(|at| at > since)
     }
 
-    /// There is evidence against `node`.
+    /// Records a failed call to `node`.
     ///
-    /// Says whether it is the first since `node` last answered.
+    /// Returns whether this is the first failure since the last reply from `node`.
     pub fn doubted(&mut self, node: NodeId, now: Duration, doubt: Doubt) -> bool {
         let again = self.period();
         let peer = self.peer(node);
-        // What cannot be sent may wait for a link that is being made.
+        // An unsent call is not a completed attempt: the link may still be connecting.
         peer.tried |= doubt == Doubt::Unanswered;
         if doubt == Doubt::Unsent {
-            // Calls that fail together are one failure, and a link that broke is made anew in less time.
+            // Failures within one ping period count as one, since a broken link reconnects faster than that.
             let first = *peer.unsent.get_or_insert(now);
             if now.saturating_sub(first) >= again {
                 peer.at = None;
@@ -310,19 +303,19 @@ impl Detector {
         !std::mem::replace(&mut peer.doubted, true)
     }
 
-    /// `node` refused a connection at `now`, or cannot be reached at all: no need to wait for silence.
+    /// Marks `node` as down at once, because it refused a connection or is unreachable.
     pub fn refused(&mut self, node: NodeId, now: Duration) {
         let peer = self.peer(node);
         (peer.at, peer.tried) = (None, true);
         peer.refused.get_or_insert(now);
     }
 
-    /// Whether nothing is known of `node`, neither that it is there nor that it is not. `now` is the age of this detector.
+    /// Returns whether the liveness of `node` is still undetermined after startup. `now` is the age of this detector.
     pub fn is_unknown(&self, node: NodeId, now: Duration) -> bool {
         now < self.timeout && !self.peers.get(&node).is_some_and(|peer| peer.tried)
     }
 
-    /// `witness` was asked at `now` about `node`; it last heard of it so long ago, if ever.
+    /// Records the report of `witness` on how long ago `node` last replied to it, if ever.
     pub fn testified(
         &mut self,
         node: NodeId,
@@ -334,7 +327,7 @@ impl Detector {
         self.peer(node).testimony.insert(witness, (now, reached));
     }
 
-    /// Which of `nodes` is to be pinged at `now`, and how long it is until the next is.
+    /// Returns the nodes to ping at `now`, and the time until the next ping is due.
     pub fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
         let mut due = Vec::new();
         let mut wait = self.period();
@@ -357,8 +350,7 @@ impl Detector {
         (due, wait)
     }
 
-    /// Which of `nodes` is away or suspect, so that others are to be asked at `now` when they last
-    /// heard of it.
+    /// Returns the down or suspect nodes that are due for an indirect probe through other peers.
     pub fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
         let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
@@ -376,20 +368,19 @@ impl Detector {
         due
     }
 
-    /// Whether `node` is there, as far as this node can tell.
     pub fn is_live(&self, node: NodeId, now: Duration) -> bool {
         self.silence(node, now)
             .is_some_and(|silence| silence <= self.timeout)
             && self.phi(node, now) < AWAY
     }
 
-    /// Whether `node` is live and there is reason to doubt it.
+    /// Returns whether `node` is still considered live but has a failed call or an overdue reply.
     pub fn is_suspect(&self, node: NodeId, now: Duration) -> bool {
         let doubted = self.peers.get(&node).is_some_and(|peer| peer.doubted);
         self.is_live(node, now) && (doubted || self.phi(node, now) >= SUSPECT)
     }
 
-    /// How long ago `node` answered; none if it never did, or is known to be away.
+    /// Returns the time since `node` last replied; `None` if it never did or is known to be down.
     pub fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
         self.peers
             .get(&node)
@@ -397,7 +388,7 @@ impl Detector {
             .map(|at| now.saturating_sub(at))
     }
 
-    /// How unlikely it is, as a negative power of ten, that a live `node` is silent for so long.
+    /// Returns -log10 of the probability that a live `node` stays silent this long.
     pub fn phi(&self, node: NodeId, now: Duration) -> f64 {
         let (Some(peer), Some(silence)) = (self.peers.get(&node), self.silence(node, now)) else {
             return MOST;
@@ -406,7 +397,7 @@ impl Detector {
         improbability((millis(silence) - mean) / deviation)
     }
 
-    /// How `node` said that it is when it was heard last.
+    /// Returns the health that `node` last reported.
     pub fn health(&self, node: NodeId) -> Health {
         self.peers
             .get(&node)
@@ -414,7 +405,7 @@ impl Detector {
             .unwrap_or_default()
     }
 
-    /// What is believed of `node`, and why.
+    /// Returns the status of `node`, with the evidence for it.
     pub fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
         let fresh =
             |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
@@ -460,12 +451,12 @@ impl Detector {
         }
     }
 
-    /// Nothing is known of `node` any more: it is no member.
+    /// Drops the state of a node that has left the cluster.
     pub fn forget(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 
-    /// Time between two pings to a peer that is well.
+    /// Returns the ping interval for a healthy peer.
     fn period(&self) -> Duration {
         self.timeout / PINGS.0
     }
@@ -476,8 +467,8 @@ impl Detector {
 }
 
 impl Peer {
-    /// Mean and deviation of the intervals between answers, in milliseconds; neither less than a `period`. An answer to
-    /// one of many pings to a suspect says nothing about how often a peer that is well answers.
+    /// Returns the mean and deviation of the reply intervals, in milliseconds. Both are at least `period`, so that the faster
+    /// pings to a suspect peer do not skew them.
     fn rhythm(&self, period: Duration) -> (f64, f64) {
         if let Some(known) = self.rhythm.get() {
             return known;
@@ -504,10 +495,10 @@ impl Peer {
     }
 }
 
-/// The negative power of ten of the chance that a normal variable exceeds its mean by so many deviations (the logistic
-/// approximation of its tail, which is off by less than 0.00014).
+/// Returns -log10 of the probability that a normal variable exceeds its mean by `deviations` standard deviations. Uses the
+/// logistic approximation, whose error is below 0.00014.
 fn improbability(deviations: f64) -> f64 {
-    // Below this there is nothing improbable, and the formula leaves the range of numbers.
+    // Below -4 deviations phi is practically 0, and the exponential could overflow.
     let deviations = deviations.max(-4.0);
     let e = (-deviations * (1.5976 + 0.070566 * deviations * deviations)).exp();
     (-(e / (1.0 + e)).log10()).min(MOST)

@@ -1,4 +1,4 @@
-//! The detector against seeded networks, in simulated hours.
+//! Tests of the failure detector over hours of simulated time on seeded lossy networks.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -10,12 +10,12 @@ fn at(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A peer on a network that loses each message with the chance `loss`, watched for a while.
+/// A detector that monitors one peer over a network that drops each message with probability `loss`.
 struct Watch {
     detector: Detector,
     rng: Rng,
     loss: f64,
-    /// When answers arrive.
+    /// The number of pending replies by arrival time.
     arriving: BTreeMap<u64, u32>,
     now: u64,
 }
@@ -33,7 +33,7 @@ impl Watch {
         }
     }
 
-    /// Goes on to the next ping; says whether the peer is live then.
+    /// Advances to the next ping. Returns whether the peer is then considered live.
     fn step(&mut self, answers: bool) -> bool {
         let (due, wait) = self.detector.due(&[NODE], at(self.now));
         for _ in due {
@@ -54,7 +54,7 @@ impl Watch {
         self.detector.is_live(NODE, at(self.now))
     }
 
-    /// How often a peer that was live all the time was taken for away.
+    /// Counts how often a live peer is wrongly considered down.
     fn false_alarms(&mut self, hours: u64) -> usize {
         let end = self.now + hours * 3_600_000;
         let mut live = true;
@@ -67,7 +67,7 @@ impl Watch {
         alarms
     }
 
-    /// How long after its last message a peer that fell silent is taken for away, in milliseconds.
+    /// Returns the milliseconds needed to detect that the peer has stopped replying.
     fn detection(&mut self) -> u64 {
         let began = self.now;
         while self.step(false) {}
@@ -76,7 +76,7 @@ impl Watch {
 }
 
 #[test]
-fn a_live_peer_is_never_taken_for_away_in_a_day_on_a_network_that_loses_every_fifth_message() {
+fn live_peer_is_never_marked_down_in_a_day_with_20_percent_message_loss() {
     let alarms: usize = (0..4)
         .map(|seed| Watch::new(seed, 0.2).false_alarms(6))
         .sum();
@@ -85,12 +85,12 @@ fn a_live_peer_is_never_taken_for_away_in_a_day_on_a_network_that_loses_every_fi
 }
 
 #[test]
-fn a_network_that_loses_nearly_everything_makes_alarms_so_they_are_counted_right() {
+fn extreme_message_loss_causes_false_alarms() {
     assert!(Watch::new(1, 0.8).false_alarms(1) > 10);
 }
 
 #[test]
-fn silence_is_noticed_within_three_seconds_whatever_the_network_was_like() {
+fn silent_peer_is_marked_down_within_three_seconds_despite_earlier_message_loss() {
     for (seed, loss) in (0..200).map(|seed| (seed, [0.0, 0.1, 0.2, 0.4][seed as usize % 4])) {
         let mut watch = Watch::new(seed, loss);
         (0..200 + seed).for_each(|_| _ = watch.step(true));
@@ -109,7 +109,7 @@ fn silence_is_noticed_within_three_seconds_whatever_the_network_was_like() {
 }
 
 #[test]
-fn a_call_without_an_answer_makes_suspect_and_an_answer_clears() {
+fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
     let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(1_000), Health::WELL);
     assert!(!detector.is_suspect(NODE, at(1_010)));
@@ -133,7 +133,7 @@ fn a_call_without_an_answer_makes_suspect_and_an_answer_clears() {
 }
 
 #[test]
-fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses() {
+fn two_send_failures_or_a_refused_connection_mark_a_peer_down() {
     let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(1_000), Health::WELL);
     detector.doubted(NODE, at(1_001), Doubt::Unsent);
@@ -158,7 +158,7 @@ fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses
 }
 
 #[test]
-fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
+fn incoming_ping_does_not_mark_its_sender_live() {
     let mut detector = Detector::new(TIMEOUT);
     assert!(!detector.has_asked(NODE, at(0)));
     detector.asked(NODE, at(900), Health::WELL, false);
@@ -175,7 +175,7 @@ fn a_node_that_asks_can_reach_this_one_but_need_not_be_reachable() {
 }
 
 #[test]
-fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
+fn indirect_probes_distinguish_partition_from_crash_without_changing_liveness() {
     let x = NodeId(7);
     let y = NodeId(8);
     let mut detector = Detector::new(TIMEOUT);
@@ -205,7 +205,7 @@ fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
 }
 
 #[test]
-fn others_are_asked_about_a_peer_in_doubt_now_and_then() {
+fn suspect_peer_is_periodically_probed_through_other_nodes() {
     let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(0), Health::WELL);
     let asked: Vec<u64> = (0..100)
@@ -220,7 +220,7 @@ fn others_are_asked_about_a_peer_in_doubt_now_and_then() {
 }
 
 #[test]
-fn phi_is_the_power_of_ten() {
+fn phi_approximates_negative_log10_of_the_normal_tail_probability() {
     for (deviations, phi) in [(0.0, 0.301), (1.2816, 1.0), (2.3263, 2.0), (3.719, 4.0)] {
         let found = improbability(deviations);
         assert!((found - phi).abs() < 0.3, "{deviations}: {found}");
@@ -230,7 +230,7 @@ fn phi_is_the_power_of_ten() {
 }
 
 #[test]
-fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused_a_connection() {
+fn peer_is_reached_through_a_relay_unless_it_just_refused_a_connection() {
     let mut detector = Detector::new(TIMEOUT);
     let other = NodeId(70);
     let third = NodeId(71);

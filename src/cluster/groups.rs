@@ -14,7 +14,7 @@ type Owners = SmallVec<[NodeId; 4]>;
 
 /// Decides in which order the owners of a partition become its coordinator.
 pub(super) struct Succession {
-    /// The places of the layout's members, by name; empty if the order is that of the ring.
+    /// The rank of each layout member when sorted by name; empty if ring order is used.
     ranks: BTreeMap<NodeId, usize>,
 }
 
@@ -34,7 +34,8 @@ impl Succession {
         }
     }
 
-    /// With all members in a circle, the owners in its order, from the one after the widest gap. That favours no member.
+    /// Returns the owners in the order in which they become coordinator. All members form a circle by rank, and the order starts
+    /// at the owner after the widest gap, so no member is favoured.
     pub fn of(&self, owners: &[NodeId]) -> Owners {
         let mut owners = Owners::from_slice(owners);
         let (count, members) = (owners.len(), self.ranks.len());
@@ -57,7 +58,7 @@ impl Succession {
     }
 }
 
-/// For each partition the first one that has the same owners, and the same pending owners, in every database.
+/// Maps each partition to the first partition with the same owners and pending owners in every database.
 pub(super) fn groups(ring: &Ring, pending: &BTreeMap<Partition, Vec<NodeId>>) -> Vec<Partition> {
     let set = |owners: &[NodeId]| {
         let mut owners = Owners::from_slice(owners);

@@ -1,8 +1,8 @@
-//! Which layout is in force, which is on its way, and what was staged for the next: what all nodes know of it merges like
-//! the members themselves.
+//! The active layout, the layout change in progress, and the staged changes. Nodes merge this state as they merge the member
+//! list.
 //!
-//! A cluster that holds no data yet has the layout that its members make, a pure function of their set. From the moment
-//! when that would give data to other nodes it is *settled*, and changes only by a [`LayoutChange`].
+//! While a cluster holds no data, its layout is a pure function of the member set. Once recomputing the layout would move data,
+//! it is *settled* and changes only through a [`LayoutChange`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,78 +20,77 @@ use crate::ring::{Layout, LayoutMember, Replicas, plan};
 /// Why a layout cannot be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProposalError {
-    /// The change to the layout of this version has not ended.
+    /// The change to this layout version is still in progress.
     #[error("{}", KnownError::ChangeUnderWay.text(.0))]
     ChangeUnderWay(u64),
-    /// No member would have a weight.
+    /// Every member would have weight 0.
     #[error("nobody would own anything")]
     NoOwners,
 }
 
-/// What was decided about layouts.
+/// The cluster's replicated layout state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Layouts {
-    /// The one in force; none while the members make it.
+    /// The active layout; `None` while the layout is still computed from the member set.
     settled: Option<Arc<Layout>>,
-    /// The one that follows, while it is on its way.
+    /// The layout change in progress.
     change: Option<LayoutChange>,
-    /// What was wished for a member, by the latest decision about it.
+    /// The latest requested placement of each member.
     edits: BTreeMap<NodeId, StagedPlace>,
-    /// The wished N, with the number of that decision.
+    /// The requested replication factor, as (request version, N).
     replicas: Option<(u64, u8)>,
-    /// The wished N of single databases, with the number of each decision; 0: none.
+    /// The requested replication factor of individual databases, as (request version, N). N = 0 means no override.
     own_replicas: BTreeMap<Db, (u64, u8)>,
 }
 
-/// What a member is to have in the next layout.
+/// A member's requested placement in the next layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct StagedPlace {
-    /// Grows with every decision about this member.
+    /// The version of the request, incremented with every request about this member.
     decision: u64,
-    /// None: no place.
+    /// `None` excludes the member from the layout.
     place: Option<Placement>,
-    /// It is to go when it has none.
+    /// The member leaves the cluster once it is out of the layout.
     leaves: bool,
 }
 
-/// A member's place in a layout.
+/// A member's weight and zone in a layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Placement {
-    /// Its part of the data, relative to the others'; 0: it owns nothing.
+    /// The member's relative share of the data; 0 means that it owns nothing.
     pub weight: u32,
-    /// What it may fail together with.
+    /// The member's failure domain.
     pub zone: String,
 }
 
-/// What a staged change is about.
+/// The target of a staged layout change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject {
-    /// A member.
     Member(NodeId),
-    /// N.
+    /// The cluster's replication factor.
     Replicas,
-    /// N of one database.
+    /// The replication factor of one database.
     ReplicasOf(Db),
 }
 
-/// The current owners: what a view is made of.
+/// The current partition owners, from which a cluster view is built.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InForce {
     /// The layout whose owners answer reads and coordinate.
     pub layout: Layout,
-    /// Owners of whom writes must reach a quorum as well: the new ones of a partition, or the former ones once the new
-    /// ones are in force.
+    /// The second owner set of each changing partition, in which writes also need a quorum: the new owners before the switch, the
+    /// old owners after it.
     pub pending_owners: BTreeMap<Partition, Vec<NodeId>>,
-    /// The change that is on its way.
+    /// Identifies the layout change in progress.
     pub change: Option<u128>,
 }
 
 impl Layouts {
-    /// Merges the later decisions that another node knows.
+    /// Merges another node's layout state, keeping the newer entries.
     pub(super) fn merge(&mut self, other: &Layouts) {
         let version = |layouts: &Layouts| layouts.settled.as_ref().map(|layout| layout.version());
         let before = version(self);
-        // Of two first ones, made while members were still coming, the larger counts.
+        // If two initial layouts were made while members were joining, the one with more members wins.
         let order =
             |layout: &Arc<Layout>| (layout.version(), layout.members().len(), layout.hash());
         if other.settled != self.settled
@@ -104,7 +103,7 @@ impl Layouts {
             version(self) >= before.max(version(other)),
             "the layout in force goes back"
         );
-        // A change that does not follow what is in force is over, or was beaten.
+        // A change whose parent is not the active layout has either completed or lost to another change.
         let settled = self.settled.as_ref().map(|layout| layout.hash());
         let follows = |change: &LayoutChange| Some(change.next.parent()) == settled;
         self.change = self.change.take().filter(follows);
@@ -126,22 +125,21 @@ impl Layouts {
         }
     }
 
-    /// The change on its way.
+    /// Returns the layout change in progress.
     pub fn change(&self) -> Option<&LayoutChange> {
         self.change.as_ref()
     }
 
-    /// Whether nothing was ever decided.
+    /// Returns whether no layout was ever settled and no change requested.
     pub(super) fn is_untouched(&self) -> bool {
         *self == Layouts::default()
     }
 
-    /// Whether anything was ever decided about the N of single databases, which programs before this one do not know.
+    /// Returns whether a per-database replication factor was ever requested. Older formats cannot encode one.
     pub(super) fn has_own_replicas(&self) -> bool {
         !self.own_replicas.is_empty()
     }
 
-    /// Appends it.
     pub(super) fn put(&self, out: &mut impl BufMut) {
         put_bytes(
             out,
@@ -183,7 +181,7 @@ impl Layouts {
         }
     }
 
-    /// Reads what [`Layouts::put`] wrote; `with_own` if something was decided about single databases.
+    /// Decodes the output of [`Layouts::put`]. `with_own` is whether it includes per-database replication factors.
     pub(super) fn read(reader: &mut Reader, with_own: bool) -> Decoded<Layouts> {
         let settled = reader.bytes()?;
         let settled = if settled.is_empty() {
@@ -234,7 +232,7 @@ impl Layouts {
 }
 
 impl Membership {
-    /// The layout in force, or on its way out.
+    /// Returns the active layout; during a change, the layout that is being replaced.
     pub fn settled(&self) -> Arc<Layout> {
         self.layouts
             .settled
@@ -242,12 +240,12 @@ impl Membership {
             .unwrap_or_else(|| Arc::new(self.founding()))
     }
 
-    /// The latest layout that was decided on.
+    /// Returns the target layout of the change in progress, or else the active layout.
     pub fn latest(&self) -> Arc<Layout> {
         self.next().unwrap_or_else(|| self.settled())
     }
 
-    /// The layout that is on its way, adapted to the remaining members.
+    /// Returns the target layout of the change in progress, adjusted for removed members.
     fn next(&self) -> Option<Arc<Layout>> {
         let next = &self.layouts.change.as_ref()?.next;
         let is_left = |id: NodeId| self.members.get(&id).is_some_and(Member::is_present);
@@ -260,7 +258,7 @@ impl Membership {
         Some(Arc::new(replacements))
     }
 
-    /// The change on its way, and how the remaining members go through it.
+    /// Returns the layout change in progress and its plan, adjusted for removed members.
     fn course(&self) -> Option<(&LayoutChange, Course)> {
         let next = self.next()?;
         let settled = self.settled();
@@ -276,17 +274,17 @@ impl Membership {
         ))
     }
 
-    /// Whether the members still make the layout.
+    /// Returns whether the layout is still computed from the member set.
     pub fn is_founding(&self) -> bool {
         self.layouts.settled.is_none()
     }
 
-    /// From now on the layout is `layout`, whichever member comes and goes, until it is changed.
+    /// Fixes `layout` as the active layout, unless one is fixed already. Only a layout change can then replace it.
     pub fn settle_on(&mut self, layout: Arc<Layout>) {
         self.layouts.settled.get_or_insert(layout);
     }
 
-    /// The layout that the members make while there is no data.
+    /// Computes the layout from the member set, for a cluster that has no data yet.
     fn founding(&self) -> Layout {
         let members = self.present().map(|member| LayoutMember {
             id: member.id,
@@ -301,7 +299,7 @@ impl Membership {
         )
     }
 
-    /// The current owners of all partitions.
+    /// Returns the current owners of all partitions.
     pub fn in_force(&self) -> InForce {
         let Some((change, course)) = self.course() else {
             return InForce {
@@ -324,7 +322,7 @@ impl Membership {
         }
     }
 
-    /// The members that take part in changes.
+    /// Returns the members that take part in layout changes.
     pub fn taking_part(&self) -> Present {
         let incarnations: BTreeMap<NodeId, u64> = self
             .present()
@@ -336,8 +334,8 @@ impl Membership {
         }
     }
 
-    /// Takes `me`, which acts by what is in force and has nothing under way that began before `drained` came true, as far
-    /// as the change on its way allows; says whether anything is new.
+    /// Advances `me` through the layout change as far as possible, and returns whether anything changed. `drained` means that
+    /// `me` uses the current owners and all its commands from earlier ownership epochs have ended.
     pub fn advance(&mut self, me: NodeId, drained: bool) -> bool {
         let Some((_, course)) = self.course() else {
             return false;
@@ -367,7 +365,7 @@ impl Membership {
         news
     }
 
-    /// Whether new owners pull: all members write to them as well.
+    /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
     pub fn is_joint(&self) -> bool {
         self.course().is_some_and(|(change, course)| {
             change
@@ -377,8 +375,8 @@ impl Membership {
         })
     }
 
-    /// What `me` is to pull now: partitions of which it is to hold all that their owners have, with those owners. Nothing
-    /// until all members write to the new owners as well.
+    /// Returns the partitions that `me` must copy, each with the old owners to copy from. Empty until all members also write to
+    /// the new owners.
     pub fn to_pull(&self, me: NodeId) -> BTreeMap<Partition, Vec<NodeId>> {
         let Some((change, course)) = self.course() else {
             return BTreeMap::new();
@@ -403,7 +401,7 @@ impl Membership {
         course.left(change).filter(lacks).map(from).collect()
     }
 
-    /// `me` holds all of these partitions.
+    /// Records that `me` has fully copied `partitions`. Returns whether any was added.
     pub fn hold(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
         let incarnation = self.members.get(&me).map_or(0, |member| member.incarnation);
         self.layouts
@@ -412,12 +410,12 @@ impl Membership {
             .is_some_and(|change| change.hold(me, incarnation, partitions.iter().copied()))
     }
 
-    /// Wishes a place for a member, or none.
+    /// Stages a placement for a member; `None` excludes it from the layout.
     pub fn stage_edit(&mut self, id: NodeId, place: Option<Placement>) {
         self.decide(id, place, false);
     }
 
-    /// Wishes that a member gives away what it has, and goes.
+    /// Stages a member's departure: it hands off its data and leaves the cluster.
     pub fn stage_departure(&mut self, id: NodeId) {
         self.decide(id, None, true);
     }
@@ -439,7 +437,7 @@ impl Membership {
         );
     }
 
-    /// What is to become of a member, or has.
+    /// Returns a member's state, taking a requested departure into account.
     pub fn state_of(&self, member: &Member) -> MemberState {
         let leaves = self
             .layouts
@@ -463,7 +461,7 @@ impl Membership {
         self.layouts.replicas = Some((decision, replicas));
     }
 
-    /// Wishes another N for one database, or none of its own.
+    /// Stages a replication factor for one database; `None` removes the override.
     pub fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
         let decision = self
             .layouts
@@ -476,8 +474,8 @@ impl Membership {
             .insert(db, (decision, replicas.unwrap_or(0)));
     }
 
-    /// The nodes that the change on its way waits for: members that have not come as far as all
-    /// others must first, and owners that do not hold yet what they are to own.
+    /// Returns the nodes that block the layout change: members that have not reached the required phase, or new owners that are
+    /// still copying data.
     pub fn waits_for(&self) -> BTreeSet<NodeId> {
         let Some((change, course)) = self.course() else {
             return BTreeSet::new();
@@ -506,19 +504,19 @@ impl Membership {
             .collect()
     }
 
-    /// Partitions that get other owners by the change on its way.
+    /// Returns the partitions whose owners are changing.
     pub fn changing(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
-    /// The changing partitions whose new owners are not in force yet.
+    /// Returns the changing partitions that have not switched to their new owners yet.
     pub fn left(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(change, course)| course.left(change).collect())
     }
 
-    /// By new owner: how many partitions it gains by the change on its way, and how many of them it has all of.
+    /// Returns, for each new owner, how many partitions it gains in the layout change and how many of them it has copied.
     pub fn gains(&self) -> BTreeMap<NodeId, (usize, usize)> {
         let mut gains = BTreeMap::new();
         let Some((change, course)) = self.course() else {
@@ -536,14 +534,14 @@ impl Membership {
         gains
     }
 
-    /// N as it is wished, or else as it is.
+    /// Returns the staged replication factor, or else the current one.
     pub fn staged_replicas(&self) -> u8 {
         self.layouts
             .replicas
             .map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
     }
 
-    /// The N that a database is to have for itself, or else has; none if it goes by that of all.
+    /// Returns a database's staged replication factor, or else its current one; `None` if it uses the cluster's.
     pub fn staged_replicas_of(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
@@ -551,12 +549,12 @@ impl Membership {
         }
     }
 
-    /// Whether anything was ever wished for a member.
+    /// Returns whether a placement change was ever requested for a member.
     pub fn has_staged_edit(&self, id: NodeId) -> bool {
         self.layouts.edits.contains_key(&id)
     }
 
-    /// The place that a member has by the latest decision; none if it has none.
+    /// Returns a member's placement in the latest layout.
     pub fn place_of(&self, id: NodeId) -> Option<Placement> {
         let latest = self.latest();
         latest.member(id).map(|member| Placement {
@@ -565,7 +563,7 @@ impl Membership {
         })
     }
 
-    /// The place that was wished for a member; else that which it has.
+    /// Returns a member's staged placement, or else its current one.
     pub fn staged_place(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.edits.get(&id) {
             Some(edit) => edit.place.clone(),
@@ -573,7 +571,7 @@ impl Membership {
         }
     }
 
-    /// What was wished and is not decided.
+    /// Returns the changes that are staged but not committed.
     pub fn staged(&self) -> Vec<Subject> {
         let staged_for =
             |member: &&Member| self.staged_place(member.id) != self.place_of(member.id);
@@ -600,8 +598,7 @@ impl Membership {
             .collect()
     }
 
-    /// The layout that would follow the latest if these wishes came true. A member that was removed
-    /// has no place in it.
+    /// Plans the layout that results from applying the given staged changes to the latest layout. Removed members are excluded.
     pub fn planned(&self, edits: &[Subject]) -> Layout {
         let latest = self.latest();
         let member = |member: &Member| {
@@ -637,7 +634,7 @@ impl Membership {
         replicas
     }
 
-    /// Proposes the layout in which these wishes came true.
+    /// Starts a layout change that applies the given staged changes.
     pub fn propose(&mut self, edits: &[Subject]) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
             return Err(ProposalError::ChangeUnderWay(change.next.version()));
@@ -654,7 +651,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// Takes back what was wished and is not decided. A member that was removed stays so.
+    /// Discards the staged changes. Removed members stay removed.
     pub fn revert(&mut self) {
         for subject in self.staged() {
             match subject {

@@ -1,11 +1,10 @@
 //! Members of a cluster, and the set of them that every node keeps.
 //!
-//! Two nodes' sets merge member by member: of two descriptions the later incarnation counts, of two decisions about a
-//! member the later one, and a removal is for ever. Whatever the order in which nodes hear of each other, they come to the
-//! same set (the laws are tested below).
+//! Member sets merge member by member. The description with the later incarnation wins, the later state change wins, and a
+//! removal is permanent. Nodes therefore converge regardless of the order of merges; the tests below check this.
 //!
-//! That a member leaves is part of the one decision about it. As a separate fact it could merge with a concurrent
-//! change of weight into a member that never finishes leaving.
+//! A member's departure and its weight are versioned together. Otherwise a departure could merge with a concurrent weight change,
+//! and the member would never finish leaving.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +16,8 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 use crate::ring::{Layout, Partitions};
 
-/// 1 had no length, no features and no standing for a member; 2 no layouts, and is written while nothing was decided about
-/// them, so that programs before this one can read it; 3 nothing about the N of single databases, and likewise.
+/// The membership encoding version. Format 1 lacks member lengths, features and states, 2 lacks layouts, and 3 lacks per-database
+/// replication factors. Formats 2 and 3 are written while they suffice, so that older versions can read them.
 const FORMAT: u8 = 4;
 const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
@@ -37,22 +36,22 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | BACKUP_FORMAT_2
     | SHARED_STATE;
 
-/// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
+/// The node understands the outcome sent with the reply to a forwarded command ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
 
-/// The node reads who has answered its handshake, and checks that itself: see rule 15 (identity).
+/// The node verifies the identity of the peer that answers its handshake: see rule 15 (identity).
 pub const IDENTITY: u64 = 1 << 14;
 
-/// The node reads [`crate::peer::Response::Cleared`].
+/// The node understands [`crate::peer::Response::Cleared`].
 pub const CLEAR_DOTS: u64 = 1 << 15;
 
-/// The node answers [`crate::peer::Request::BackupCatalog`].
+/// The node answers [`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog).
 pub const BACKUP_CATALOG: u64 = 1 << 17;
 
-/// The node evicts keys, and answers [`crate::peer::Request::Fill`].
+/// The node evicts keys, and answers [`Fill`](crate::peer::ClusterRequest::Fill).
 pub const EVICTION: u64 = 1 << 25;
 
-/// The node reads backups that are compressed and hold users.
+/// The node reads backups that are compressed and include ACL users.
 pub const BACKUP_FORMAT_2: u64 = 1 << 23;
 
 /// The node stores JSON documents and Bloom filters.
@@ -61,39 +60,39 @@ pub const MODULE_TYPES: u64 = 1 << 24;
 /// The node answers [`crate::peer::Request::Step`].
 pub const STEPS: u64 = 1 << 18;
 
-/// The node answers [`crate::peer::Request::KeyLog`], reads the writer of a command, and lists the keys that a script reads.
+/// The node supports client-side caching: it serves [`KeyLog`](crate::peer::ClientRequest::KeyLog), decodes which client sent a write, and
+/// lists the keys that a script reads.
 pub const TRACKING: u64 = 1 << 26;
 
-/// Not among [`FEATURES`]: the node is set to `spread-coordinators`.
+/// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 
 /// The node answers [`crate::peer::Request::Server`].
 pub const SHARED_STATE: u64 = 1 << 21;
 
-/// The bits of 0.2.0, the oldest version that may be a peer. It checks them one by one, so they stay announced. Here only
-/// the handshake checks them: a member's stored record lacks some until that member has started on a later version.
+/// The feature bits of 0.2.0, the oldest supported peer version. They stay announced because 0.2.0 checks each one. This version
+/// checks them only in the handshake, since a member's stored record may lack some until that member restarts on a later version.
 const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
 
-/// Whether a node that announces these features may be a peer. One of 0.1.0 has only the lowest seven bits.
+/// Returns whether a node with these features may be a peer. Version 0.1.0 has only the lowest seven bits.
 pub fn is_supported(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }
 
-/// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
-/// the member's incarnation.
+/// A member's administrative state. Operators can change it at any node, so it is versioned separately from the member's
+/// incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum MemberState {
-    /// It takes part.
     #[default]
     Up = 0,
-    /// It is to leave once its data has moved.
+    /// The member will leave once its data has moved.
     Leaving = 1,
-    /// It has left, for ever: a node that comes back under its id is refused.
+    /// The member has left permanently. A node that returns with its id is refused.
     Removed = 2,
 }
 
 impl MemberState {
-    /// In one word.
+    /// Returns the display name.
     pub fn word(self) -> &'static str {
         match self {
             MemberState::Up => "up",
@@ -112,44 +111,41 @@ impl MemberState {
     }
 }
 
-/// One node, as it introduces itself, and what was decided about it.
+/// A node's self-reported description and its administrative state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Random, made with its data directory.
+    /// A random id, generated when the data directory is created.
     pub id: NodeId,
-    /// Grows with every start: of two descriptions the later one counts.
+    /// Incremented at every start. The description with the higher incarnation wins a merge.
     pub incarnation: u64,
-    /// What people call it.
     pub name: String,
-    /// Where it listens: host name or address.
+    /// The node's host name or IP address.
     pub host: String,
     /// Port for clients.
     pub port: u16,
-    /// Port for cluster clients; 0: it has no cluster mode.
+    /// Port for Redis Cluster clients; 0 if cluster mode is off.
     pub cluster_port: u16,
-    /// Port for clients that speak TLS; 0: none.
+    /// Port for TLS clients; 0 if disabled.
     pub tls_port: u16,
-    /// Port for peers.
     pub peer_port: u16,
-    /// Where it stands; owners are spread over zones.
+    /// The node's failure domain. The owners of a partition are spread over zones.
     pub zone: String,
-    /// Its share of the data, relative to others'.
+    /// The node's relative share of the data.
     pub weight: u32,
-    /// What its program can do: bits of [`FEATURES`].
+    /// The [`FEATURES`] bits that the node supports.
     pub features: u64,
-    /// What was decided about it.
     pub state: MemberState,
-    /// Grows with every decision.
+    /// The version of `state`, incremented on every change.
     pub decision: u64,
 }
 
 impl Member {
-    /// Appends the member. What a later program appends to that is skipped by this one.
+    /// Encodes the member with a length prefix, so that readers can skip fields added by later versions.
     pub fn put(&self, out: &mut impl BufMut) {
         self.put_with(&[], out);
     }
 
-    /// Appends the member, followed by `more`, which only some versions read.
+    /// Encodes the member, followed by the extension bytes `more`, which only some versions read.
     pub fn put_with(&self, more: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
         self.put_described(&mut own);
@@ -157,7 +153,7 @@ impl Member {
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
-        // Left out where they can be: programs that drop them would never have the same digest of the members.
+        // Omit empty optional fields: versions that drop them would compute a different membership digest.
         if self.tls_port != 0 || !more.is_empty() {
             put_bytes(&mut own, more);
             own.put_u16(self.tls_port);
@@ -165,19 +161,19 @@ impl Member {
         put_bytes(out, &own);
     }
 
-    /// Reads what [`Member::put`] wrote.
+    /// Decodes the output of [`Member::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Member> {
         Member::read_with(reader).map(|(member, _)| member)
     }
 
-    /// Reads what [`Member::put_with`] wrote.
+    /// Decodes the output of [`Member::put_with`].
     pub fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_described(&mut own)?;
         member.features = own.varint()?;
         member.state = MemberState::of(own.u8()?)?;
         member.decision = own.varint()?;
-        // A program before this one did not say.
+        // Older versions omit this field.
         member.cluster_port = if own.remaining() > 0 { own.u16()? } else { 0 };
         let Ok(more) = own.bytes() else {
             return Ok((member, Bytes::new()));
@@ -197,7 +193,7 @@ impl Member {
         put_varint(out, self.weight.into());
     }
 
-    /// A member as format 1 had it.
+    /// Decodes the member fields of format 1.
     fn read_described(reader: &mut Reader) -> Decoded<Member> {
         Ok(Member {
             id: NodeId(reader.u64()?),
@@ -216,16 +212,16 @@ impl Member {
         })
     }
 
-    /// Whether it takes part: it has not been removed.
+    /// Returns whether the member has not been removed.
     pub fn is_present(&self) -> bool {
         self.state != MemberState::Removed
     }
 
-    /// Takes over what `other`, the same member as another node knows it, says later.
+    /// Merges another node's record of the same member, keeping the newer description and state.
     fn merge(&mut self, other: &Member) {
         let decided = |member: &Member| (!member.is_present(), member.decision, member.state);
         let decision = std::cmp::max(decided(self), decided(other));
-        // Of two descriptions of one incarnation (an address seen from two sides) all nodes take the same.
+        // Break ties deterministically: two nodes may see different addresses for the same incarnation.
         let described = |member: &Member| {
             let mut out = Vec::new();
             member.put_described(&mut out);
@@ -243,18 +239,17 @@ impl Member {
         (_, self.decision, self.state) = decision;
     }
 
-    /// `host:peer-port`.
+    /// Returns `host:peer-port`.
     pub fn peer_addr(&self) -> String {
         join_host(&self.host, self.peer_port)
     }
 
-    /// `host:cluster-port` as Redis names a node to cluster clients: `::1:7002`, without brackets. They take what stands behind
-    /// the last colon for the port.
+    /// Returns `host:cluster-port` without IPv6 brackets (`::1:7002`), as Redis does. Cluster clients split at the last colon.
     pub fn cluster_addr(&self) -> String {
         format!("{}:{}", self.host, self.cluster_port)
     }
 
-    /// The member as a client with or without TLS reaches it, if it does: `port` is the one for that client.
+    /// Returns the member with `port` set to its TLS or plaintext port; `None` if it has no such port.
     pub fn for_client(&self, tls: bool) -> Option<Member> {
         let has_port = if tls {
             self.tls_port != 0
@@ -267,7 +262,7 @@ impl Member {
         })
     }
 
-    /// `host:port`.
+    /// Returns `host:port`.
     pub fn client_addr(&self) -> String {
         join_host(&self.host, self.port)
     }
@@ -281,25 +276,24 @@ fn join_host(host: &str, port: u16) -> String {
     }
 }
 
-/// What all nodes of a cluster agree on: its identity, how it was made, and its members.
+/// The state shared by all nodes: the cluster's identity, creation parameters, members and layouts.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Membership {
     /// The cluster's random id.
     pub cluster: ClusterId,
-    /// What contexts and Merkle trees are keyed by; never shown.
+    /// The secret key for authenticating causal contexts and hashing Merkle trees. Never displayed.
     pub key: [u8; 32],
-    /// How the slots are cut; fixed for ever.
+    /// The division of hash slots into partitions, fixed when the cluster is created.
     pub partitions: Partitions,
-    /// How many owners a partition has in the first layout: N.
+    /// The replication factor (N) of the first layout.
     pub replicas: u8,
-    /// Everyone.
+    /// All members, including removed ones.
     pub members: BTreeMap<NodeId, Member>,
-    /// What was decided about layouts.
     pub layouts: Layouts,
 }
 
 impl Membership {
-    /// Takes over what `other` knows better; says whether anything changed. Another cluster's word changes nothing.
+    /// Merges `other`, unless it belongs to another cluster. Returns whether anything changed.
     pub fn merge(&mut self, other: &Membership) -> bool {
         if other.cluster != self.cluster {
             return false;
@@ -328,7 +322,7 @@ impl Membership {
         }
     }
 
-    /// Removes a member for ever; says whether it was one.
+    /// Removes a member permanently. Returns false if it is unknown or already removed.
     pub fn remove(&mut self, id: NodeId) -> bool {
         let Some(member) = self
             .members
@@ -342,17 +336,17 @@ impl Membership {
         true
     }
 
-    /// Members that take part.
+    /// Returns the members that have not been removed.
     pub fn present(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| member.is_present())
     }
 
-    /// The member that takes part under a name.
+    /// Looks up a current member by name.
     pub fn named(&self, name: &str) -> Option<&Member> {
         self.present().find(|member| member.name == name)
     }
 
-    /// A digest by which two nodes see whether they know the same.
+    /// Returns a digest with which nodes compare their membership and layout.
     pub fn digest(&self, layout: &Layout) -> Digest {
         let mut out = Vec::new();
         self.put(&mut out);
@@ -363,7 +357,6 @@ impl Membership {
         }
     }
 
-    /// Appends the membership.
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u8(if self.layouts.is_untouched() {
             UNDECIDED
@@ -383,7 +376,7 @@ impl Membership {
         }
     }
 
-    /// Reads what [`Membership::put`] wrote.
+    /// Decodes the output of [`Membership::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Membership> {
         let format = reader.u8()?;
         let member: fn(&mut Reader) -> Decoded<Member> = match format {
@@ -414,7 +407,7 @@ impl Membership {
         })
     }
 
-    /// As it is stored.
+    /// Encodes the membership for storage.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         self.put(&mut out);
@@ -422,27 +415,24 @@ impl Membership {
     }
 }
 
-/// Hashes by which two nodes see whether they know the same.
+/// Hashes with which nodes compare their membership and layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Digest {
     /// Hash of the members.
     pub members: u64,
-    /// Version of the layout.
     pub layout_version: u64,
-    /// The layout's hash: nodes that know the same members and have another one would write to
-    /// other owners.
+    /// Hash of the layout. Nodes with the same members but different layouts would write to different owners.
     pub layout: u128,
 }
 
 impl Digest {
-    /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.members);
         put_varint(out, self.layout_version);
         out.put_u128(self.layout);
     }
 
-    /// Reads what [`Digest::put`] wrote.
+    /// Decodes the output of [`Digest::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Digest> {
         Ok(Digest {
             members: reader.u64()?,
@@ -451,7 +441,7 @@ impl Digest {
         })
     }
 
-    /// Whether another node knows the same members and yet another layout.
+    /// Returns whether `other` has the same members but a different layout.
     pub fn disputes(&self, other: &Digest) -> bool {
         self.members == other.members && self.layout != other.layout
     }
@@ -525,7 +515,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_comes_to_the_same_in_any_order_grouping_and_repetition(
+        fn membership_merge_is_commutative_associative_and_idempotent(
             a in any_membership(), b in any_membership(), c in any_membership(),
         ) {
             let all = merged([&a, &b, &c]);
@@ -546,21 +536,21 @@ mod tests {
         }
 
         #[test]
-        fn a_membership_survives_its_encoding(a in any_membership()) {
+        fn membership_encoding_round_trips(a in any_membership()) {
             let mut reader = Reader::new(a.encode());
             prop_assert_eq!(Membership::read(&mut reader).unwrap(), a);
             prop_assert_eq!(reader.remaining(), 0);
         }
 
         #[test]
-        fn any_bytes_are_members_or_refused_without_a_panic(raw: Vec<u8>, version in 0u8..6) {
+        fn decoding_arbitrary_bytes_as_membership_does_not_panic(raw: Vec<u8>, version in 0u8..6) {
             let framed = [vec![version], raw].concat();
             drop(Membership::read(&mut Reader::new(framed.into())));
         }
     }
 
     #[test]
-    fn a_decision_outlives_the_restart_of_whom_it_is_about() {
+    fn leaving_state_survives_a_restart_of_the_member() {
         let leaving = Member {
             state: MemberState::Leaving,
             decision: 1,
@@ -587,9 +577,10 @@ mod tests {
         );
     }
 
-    /// As in `MOVED 0 ::1:7002`: redis-py cuts at the last colon and would look for a host that is called `[::1]`.
+    /// redis-py splits the address in `MOVED 0 ::1:7002` at the last colon. With brackets it would try to resolve the host
+    /// `[::1]`.
     #[test]
-    fn cluster_clients_are_told_an_ipv6_address_without_brackets() {
+    fn ipv6_address_for_cluster_clients_has_no_brackets() {
         let at = |host: &str| Member {
             host: host.into(),
             port: 7001,
@@ -605,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_member_owns_nothing_and_leaves_its_name() {
+    fn removed_member_owns_no_partition_and_frees_its_name() {
         let mut all = of([member(1), member(2)]);
         assert!(all.remove(NodeId(2)));
         assert!(all.named("n2").is_none() && all.present().count() == 1);
@@ -619,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_format_stored_is_read() {
+    fn membership_in_format_1_is_decoded() {
         let all = of([member(1), member(2)]);
         let mut out = vec![1];
         out.put_u64(all.cluster.0);
@@ -639,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_program_says_of_a_member_is_skipped() {
+    fn unknown_trailing_member_fields_are_skipped() {
         let mut own = Vec::new();
         member(1).put(&mut own);
         let mut reader = Reader::new(own.into());
@@ -650,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_members_with_another_layout_are_a_dispute_and_other_members_are_not() {
+    fn digests_conflict_only_if_members_match_and_layouts_differ() {
         let all = of([member(1), member(2)]);
         let digest = all.digest(&all.settled());
         let mut wire = Vec::new();

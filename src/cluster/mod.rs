@@ -1,8 +1,7 @@
-//! The members of the cluster and the owners of its partitions. Values and decisions only: no I/O,
-//! no clock of its own, no keys.
+//! Cluster membership and partition ownership. This module is pure: it does no I/O, reads no clock and handles no keys.
 //!
-//! Until data is there, the layout is a pure function of the set of members, so nodes agree on it as soon as they agree
-//! on the set, and sets agree by union. From then on it changes step by step ([`change`]): no vote, no special node.
+//! Until the cluster holds data, the layout is a pure function of the member set, and member sets merge by union. Afterwards the
+//! layout changes in phases ([`change`]), without an election or a leader.
 
 pub mod change;
 pub mod detector;

@@ -1,5 +1,4 @@
-//! What nodes tell each other with every ping, and what follows from it: which members others reach
-//! that this node does not, and what their clocks show.
+//! The data that nodes exchange with every ping: the members that they cannot reach, and their monotonic clocks.
 //!
 //! When one link is broken, all nodes keep the same coordinator, and reach it through a third node if they must. Two
 //! coordinators would keep deposing each other.
@@ -12,29 +11,28 @@ use parking_lot::Mutex;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::NodeId;
 
-/// For how long the best of a peer's answers counts: clocks drift.
+/// How long the best sample of a peer's clock is kept. Samples expire because clocks drift.
 const KEPT_MS: u64 = 60_000;
-/// Most members that one outlook names: a node that misses more cannot vouch for any.
+/// The maximum number of unreachable members decoded from one ping.
 const MOST: usize = 1 << 16;
 
-/// What a node sees.
+/// A node's clock reading and unreachable members, sent with each ping.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outlook {
-    /// What its clock shows that is never set: milliseconds since its machine began, sleep included.
+    /// The node's monotonic clock: milliseconds since boot, including suspension.
     pub uptime_ms: u64,
-    /// Members that it does not reach, or that say that they are not ready.
+    /// The members that the node cannot reach, or that report not being ready.
     pub misses: Vec<NodeId>,
 }
 
 impl Outlook {
-    /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.uptime_ms);
         put_varint(out, self.misses.len() as u64);
         self.misses.iter().for_each(|id| out.put_u64(id.0));
     }
 
-    /// Reads what [`Outlook::put`] wrote.
+    /// Decodes the output of [`Outlook::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Outlook> {
         let uptime_ms = reader.u64()?;
         let count = reader.varint()? as usize;
@@ -48,25 +46,25 @@ impl Outlook {
     }
 }
 
-/// What other nodes' clocks show. By it a command says until when it may be begun, in time that its coordinator can judge.
+/// Estimates of the peers' monotonic clocks, used to express a forwarded command's deadline in its coordinator's time.
 ///
-/// Clocks that are never set differ by the same all the time. What an answer says the peer's showed, it showed before the answer
-/// came: so of many answers the one that says most is nearest to the truth, and what is known here is never later than it.
+/// Monotonic clocks have a constant offset. A peer reads its clock before its reply arrives, so every sample is a lower bound and
+/// the largest is the most accurate. The estimate is never ahead of the peer's clock.
 #[derive(Debug, Default)]
 pub struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
 
-/// By how much a peer's clock is ahead, at least: of the answers of this minute, and of the last.
+/// Lower bounds on a peer's clock offset, from the replies of the current and the previous minute.
 #[derive(Debug, Clone, Copy)]
 struct Sight {
     began_ms: u64,
     ahead: i64,
     before: Option<i64>,
-    /// It dates from an earlier link, and the next answer replaces it.
+    /// The estimate dates from an earlier connection, and the next reply replaces it.
     stale: bool,
 }
 
 impl Uptimes {
-    /// A peer's clock showed `theirs_ms`, as was heard when this node's showed `own_ms`.
+    /// Records a peer's clock reading `theirs_ms`, received at local time `own_ms`.
     pub fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
@@ -88,8 +86,8 @@ impl Uptimes {
         sight.ahead = sight.ahead.max(ahead);
     }
 
-    /// A peer may have begun anew, and its clock with it. What is known serves until its next answer: without it,
-    /// commands sent over a new link would have no deadline.
+    /// Marks a peer's clock estimate as stale, since the peer may have rebooted. The estimate is used until the next reply;
+    /// otherwise commands on a new link would have no deadline.
     pub fn doubt(&self, node: NodeId) {
         self.0
             .lock()
@@ -97,7 +95,7 @@ impl Uptimes {
             .and_modify(|sight| sight.stale = true);
     }
 
-    /// What a peer's clock shows when this node's shows `own_ms`, or a little more; none of a peer that never said.
+    /// Returns a lower bound on a peer's clock at local time `own_ms`; `None` without a sample.
     pub fn of(&self, node: NodeId, own_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
         let Sight { ahead, before, .. } = sights.get(&node)?;
@@ -110,16 +108,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_clock_shows_is_known_by_the_answer_that_came_fastest_and_is_never_taken_for_later() {
+    fn peer_clock_estimate_uses_the_fastest_reply_and_is_never_ahead() {
         let uptimes = Uptimes::default();
         let peer = NodeId(1);
         assert_eq!(uptimes.of(peer, 1_000), None);
-        // It is 5,000 ahead, and answers take 40, 1 and 900 ms.
+        // The peer's clock is 5,000 ms ahead, and replies take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {
             uptimes.note(peer, sent + 5_000, sent + took);
         }
         assert_eq!(uptimes.of(peer, 10_000), Some(14_999));
-        // An answer that waited in a cut for a minute changes nothing, nor does the end of the minute.
+        // Neither a reply delayed by a minute nor the start of a new sampling window changes the estimate.
         uptimes.note(peer, 15_000, 70_000);
         assert_eq!(uptimes.of(peer, 70_000), Some(74_999));
         uptimes.note(peer, 75_000, 70_002);
@@ -136,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outlook_arrives_as_it_was_sent() {
+    fn outlook_encoding_round_trips() {
         let sent = Outlook {
             uptime_ms: 7,
             misses: vec![NodeId(3), NodeId(u64::MAX)],

@@ -1,8 +1,8 @@
-//! Which node answers for which slots in cluster mode: one node for each, the first live one of its
-//! preference list that has cluster mode. Clients that know Redis Cluster go there by themselves.
+//! The slot map for Redis Cluster clients. Each slot is served by one node: its coordinator, or else the first live node of its
+//! preference list that has cluster mode enabled.
 //!
-//! No replicas are named, although every owner could answer: a node that is master of one slot and replica of another
-//! is more than several client libraries can hold.
+//! The map lists no replicas, although every owner could serve reads: several client libraries cannot handle a node that is
+//! master of one slot and replica of another.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,25 @@ use super::view::Standing;
 use crate::base::id::{NodeId, Partition};
 use crate::ring::Ring;
 
-/// A run of slots and the node that answers for it.
+/// A range of hash slots and the node that serves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {
-    /// First slot.
     pub first: u16,
-    /// Last slot, included.
+    /// The last slot, inclusive.
     pub last: u16,
-    /// The node that answers.
     pub node: NodeId,
 }
 
-/// All slots that some node answers for: in order, neighbours of one node together.
+/// The served hash slots in ascending order. Adjacent ranges of the same node are merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotMap {
-    /// The runs.
     pub ranges: Vec<SlotRange>,
-    /// Differs when the runs or the addresses of the nodes that answer differ.
+    /// A hash of the ranges and of their nodes' addresses.
     pub hash: u64,
 }
 
 impl SlotMap {
-    /// The map of a ring, given everyone's standing and the coordinator of each partition.
+    /// Builds the slot map from the ring, the members' status and each partition's coordinator.
     pub(super) fn new(
         ring: &Ring,
         nodes: &BTreeMap<NodeId, Standing>,
@@ -79,7 +76,7 @@ impl SlotMap {
         SlotMap { ranges, hash }
     }
 
-    /// The node that answers for a slot.
+    /// Returns the node that serves a slot.
     pub fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
         self.ranges
@@ -88,7 +85,7 @@ impl SlotMap {
             .map(|range| range.node)
     }
 
-    /// How many slots some node answers for.
+    /// Returns the number of slots that are assigned to a node.
     pub fn covered(&self) -> usize {
         self.ranges
             .iter()

@@ -1,4 +1,4 @@
-//! A view: layout, members and liveness as one immutable value, swapped as a whole. Every request reads one.
+//! The cluster view: an immutable snapshot of layout, members and liveness that is replaced atomically. Every request reads one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,45 +13,42 @@ use super::slots::SlotMap;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::ring::Ring;
 
-/// What this node believes of a member.
+/// A member's status as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// Its description.
     pub member: Member,
-    /// It answers.
     pub live: bool,
-    /// How it says that it is.
+    /// The health that the member last reported.
     pub health: Health,
-    /// If this node does not reach it: another one that does, and finds it ready.
+    /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
     pub via: Option<NodeId>,
 }
 
-/// One place among the replicas that a command uses now.
+/// One of the N replica positions in a quorum, filled by an owner or a stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaSlot {
     /// The node that fills the slot.
     pub node: NodeId,
-    /// The owner that a stand-in sits for; none for an owner.
+    /// The owner that `node` substitutes for; `None` if `node` fills the slot as an owner.
     pub stands_in_for: Option<NodeId>,
-    /// Whether it counts in quorums.
+    /// Whether the node counts in quorums.
     pub votes: bool,
-    /// What it is to the owners in force, and to the others that writes must reach while owners change.
+    /// The node's role in the quorum of the active owners and, during a layout change, in that of the pending owners.
     pub roles: [QuorumRole; 2],
 }
 
-/// What a replica slot is to a set of owners.
+/// The role of a replica in the quorum of one owner set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuorumRole {
-    /// It is none of them, nor sits for one.
+    /// The node is neither an owner in this set nor a stand-in for one.
     Neither,
-    /// It sits for one of them.
+    /// The node substitutes for an owner in this set.
     StandIn,
-    /// It is one of them.
     Owner,
 }
 
 impl ReplicaSlot {
-    /// The slot of an owner, given the owners of both sides.
+    /// Creates an owner's replica slot, given the active and the pending owners.
     fn of_owner(node: NodeId, votes: bool, owner_sets: [&[NodeId]; 2]) -> ReplicaSlot {
         let is_in = |owners: &[NodeId]| {
             if owners.contains(&node) {
@@ -68,7 +65,7 @@ impl ReplicaSlot {
         }
     }
 
-    /// This replica slot, filled by `node` as a stand-in for its owner.
+    /// Returns this replica slot with `node` as a stand-in for its owner.
     pub fn taken_by(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let roles = self.roles.map(|side| {
@@ -86,23 +83,24 @@ impl ReplicaSlot {
         }
     }
 
-    /// Whether it counts among the owners in force (0), or the others (1); with `strict` only as one of them.
+    /// Returns whether this replica counts in the quorum of the active (`side` 0) or pending (1) owners. `strict` excludes
+    /// stand-ins.
     pub fn counts(&self, side: usize, strict: bool) -> bool {
         let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
         self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
     }
 }
 
-/// The replicas that a command uses now.
+/// The replicas that a command uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaSlots {
     list: SmallVec<[ReplicaSlot; 4]>,
-    /// How many owners are in force, and how many others writes must reach a quorum of as well: 0 unless owners change.
+    /// The numbers of active and of pending owners. The second is 0 except during a layout change.
     pub owners: [usize; 2],
 }
 
 impl ReplicaSlots {
-    /// Where no stand-in is left, owners of only one side stand in for owners of the other.
+    /// Fills vacant slots when no stand-in is left: a node that is only an old owner substitutes for a new owner, and vice versa.
     fn let_others_sit(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
         let one_sided = |replica_slot: &&mut ReplicaSlot| {
             replica_slot.votes
@@ -138,22 +136,22 @@ impl std::ops::Deref for ReplicaSlots {
     }
 }
 
-/// A period in which the owners did not change. What begins in an ownership epoch holds on to it,
-/// so it is known when nothing of it is under way.
+/// A period during which ownership does not change. Each command holds a reference to the epoch in which it started, so the
+/// reference count shows when all have ended.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OwnershipEpoch {
-    /// Owners in force, and their stand-ins.
+    /// The active owners and their stand-ins.
     pub ring: Arc<Ring>,
     /// See [`InForce::pending_owners`].
     pending_owners: BTreeMap<Partition, Vec<NodeId>>,
-    /// The change that is on its way.
+    /// Identifies the layout change in progress.
     change: Option<u128>,
     /// See [`ClusterView::group`].
     groups: Vec<Partition>,
 }
 
 impl OwnershipEpoch {
-    /// The ownership epoch of what is in force. `former` lends its ring if that is the same.
+    /// Creates an epoch for the current owners. Reuses the ring of `former` if the layout is unchanged.
     pub fn new(force: InForce, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
         let ring = former
             .map(|epoch| &epoch.ring)
@@ -168,27 +166,26 @@ impl OwnershipEpoch {
         }
     }
 
-    /// Whether owners change, or are about to.
+    /// Returns whether a layout change is in progress.
     pub fn is_changing(&self) -> bool {
         self.change.is_some()
     }
 }
 
-/// Everything a request needs to know of the cluster.
+/// A snapshot of the cluster state that requests need.
 pub struct ClusterView {
-    /// This node.
     pub me: NodeId,
     /// The owners of each partition.
     pub ring: Arc<Ring>,
     /// The current owners, and the pending ones that writes must reach as well.
     pub epoch: Arc<OwnershipEpoch>,
-    /// Everyone, this node included.
+    /// All members, including this node.
     pub nodes: BTreeMap<NodeId, Standing>,
-    /// The node that coordinates each partition, by its number; none when nobody is live.
+    /// The coordinator of each partition, by partition number; `None` if no candidate is live.
     coordinators: Vec<Option<NodeId>>,
-    /// Which node answers for which slots in cluster mode.
+    /// The slot map for Redis Cluster clients.
     pub slots: SlotMap,
-    /// By partition: up to which N this node is the only owner, and has the only replica slot.
+    /// For each partition: the highest replication factor at which this node is the only replica.
     sole: Vec<u8>,
     is_sole_everywhere: bool,
     has_steps: bool,
@@ -197,7 +194,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// The view of `me`, given everyone's standing.
+    /// Builds the view of node `me` from the status of all members.
     pub fn new(me: NodeId, epoch: Arc<OwnershipEpoch>, nodes: BTreeMap<NodeId, Standing>) -> Self {
         let ring = epoch.ring.clone();
         let succession = Succession::new(&ring, &nodes);
@@ -208,7 +205,8 @@ impl ClusterView {
                     .filter(|standing| standing.live)
                     .map(|standing| standing.health)
             };
-            // One that others reach coordinates as before: two that take themselves for the coordinator would depose each other.
+            // A node that is reachable through a relay stays coordinator: two competing coordinators would keep deposing each
+            // other.
             let is_vouched_for = |id: NodeId| {
                 nodes
                     .get(&id)
@@ -222,7 +220,7 @@ impl ClusterView {
             let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
                 list.iter().copied().find(|id| fits(*id))
             };
-            // One that came back with gaps coordinates only if nobody else can.
+            // An owner that has not caught up coordinates only if no owner is ready.
             first(owners, &ready)
                 .or_else(|| first(owners, &votes))
                 .or_else(|| first(stand_ins, &votes))
@@ -269,7 +267,7 @@ impl ClusterView {
             .preference(partition)
             .iter()
             .filter(|id| **id != self.me);
-        // An owner that does not count has a stand-in beside it.
+        // An owner that does not count in quorums also gets a stand-in, if one is available.
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
@@ -287,8 +285,7 @@ impl ClusterView {
         }
     }
 
-    /// The node that coordinates `partition`: an owner if one is live, or else a stand-in; none
-    /// when nobody is.
+    /// Returns the coordinator of `partition`: preferably a live owner, otherwise a live stand-in.
     pub fn coordinator(&self, partition: Partition) -> Option<NodeId> {
         self.coordinators
             .get(usize::from(partition.0))
@@ -296,7 +293,7 @@ impl ClusterView {
             .flatten()
     }
 
-    /// Where to send what is for `node`: to itself, unless only another one reaches it.
+    /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
     pub fn way_to(&self, node: NodeId) -> NodeId {
         self.nodes
             .get(&node)
@@ -304,7 +301,7 @@ impl ClusterView {
             .unwrap_or(node)
     }
 
-    /// Others that are live and own a region of `partition`.
+    /// Returns the live owners of `partition` other than this node.
     pub fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         self.ring
             .owners(partition)
@@ -319,7 +316,7 @@ impl ClusterView {
         self.epoch.pending_owners.contains_key(&partition)
     }
 
-    /// Owners of a region of whom writes must reach a quorum as well, while owners change.
+    /// Returns the second owner set in which writes need a quorum during a layout change.
     pub fn pending_owners(&self, region: Region) -> &[NodeId] {
         self.epoch
             .pending_owners
@@ -327,8 +324,7 @@ impl ClusterView {
             .map_or(&[], |others| self.ring.others_of(region, others))
     }
 
-    /// Every node that holds a region, or is to hold it: its owners and, while they change, the
-    /// others.
+    /// Returns the active and pending owners of a region.
     pub fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners_of(region);
         let others = self
@@ -338,19 +334,19 @@ impl ClusterView {
         owners.iter().chain(others).copied().collect()
     }
 
-    /// Whether this node holds a region, or is to hold it.
+    /// Returns whether this node is an active or pending owner of a region.
     pub fn holds(&self, region: Region) -> bool {
         self.owns_region(region) || self.pending_owners(region).contains(&self.me)
     }
 
-    /// The other live holders of a region.
+    /// Returns the live active and pending owners of a region, excluding this node.
     pub fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let mut holders = self.holders(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
-    /// Every node that holds a region of `partition`, or is to hold one.
+    /// Returns the active and pending owners of `partition`, over all databases.
     pub fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners(partition);
         let pending_owners = self.epoch.pending_owners.get(&partition);
@@ -361,9 +357,9 @@ impl ClusterView {
         owners.iter().chain(others).copied().collect()
     }
 
-    /// The replicas that a command of a region uses now: its live owners in order, then a live stand-in for each owner
-    /// that is away, or does not count, as far as there are any (paper §4.6). While owners change there are two sets of
-    /// them, and one of the others may stand in for an owner.
+    /// Returns the replicas for a command in `region`: the live owners in order, then an available stand-in for each owner that
+    /// is down or does not count in quorums (Dynamo paper §4.6). During a layout change both owner sets are included, and an
+    /// owner from one may stand in for an owner from the other.
     pub fn replica_slots(&self, region: Region) -> ReplicaSlots {
         let owners = self.ring.owners_of(region);
         let pending_owners = self.pending_owners(region);
@@ -399,8 +395,7 @@ impl ClusterView {
         replica_slots
     }
 
-    /// Every node that could take a write of a region now: those in the replica slots, and their
-    /// possible stand-ins.
+    /// Returns every node that could accept a write for a region: the current replicas and the unused stand-ins.
     pub fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
         let sits = |node: NodeId| {
             replica_slots
@@ -425,7 +420,7 @@ impl ClusterView {
             .collect()
     }
 
-    /// A stand-in from an owner's zone that counts and has no other part, with its replica slot.
+    /// Returns a replica slot for an unused stand-in that is in the zone of `owner` and counts in quorums.
     pub fn stand_in_beside(
         &self,
         region: Region,
@@ -440,7 +435,7 @@ impl ClusterView {
         Some(ReplicaSlot::of_owner(owner, false, owner_sets).taken_by(node))
     }
 
-    /// What a node may fail together with: as the layout has it, or as it says itself if it has no place there.
+    /// Returns a node's zone from the layout, or its self-reported zone if it is not in the layout.
     pub fn zone_of(&self, node: NodeId) -> &str {
         let placed = self
             .ring
@@ -456,7 +451,6 @@ impl ClusterView {
             .unwrap_or_default()
     }
 
-    /// The zones of some nodes.
     pub fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
         nodes.into_iter().map(|node| self.zone_of(node)).collect()
     }
@@ -495,13 +489,13 @@ impl ClusterView {
         self.ring.owners_of(region).contains(&self.me)
     }
 
-    /// Whether this node owns other regions of the same partition, and not this one: it coordinates this one as well as long
-    /// as none of its owners is ready.
+    /// Returns whether this node owns the region's partition only in other databases. It may then coordinate the region while
+    /// none of the region's owners is ready.
     pub fn is_proxy(&self, region: Region) -> bool {
         self.owns(region.partition) && !self.owns_region(region)
     }
 
-    /// Whether a command of a region concerns this node and no other.
+    /// Returns whether this node is the only replica of a region.
     pub fn is_sole(&self, region: Region) -> bool {
         match self
             .sole
@@ -515,12 +509,12 @@ impl ClusterView {
         }
     }
 
-    /// Whether `node` answers, as far as this node knows.
     pub fn is_live(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
     }
 
-    /// Whether writes are [steps](crate::replication::step): there are other members, and none is of 0.2.0.
+    /// Returns whether writes use the atomic [step](crate::replication::step) protocol, which requires several members and none
+    /// on 0.2.0.
     pub fn has_steps(&self) -> bool {
         self.has_steps
     }
@@ -532,19 +526,19 @@ impl ClusterView {
             .all(|node| self.can(*node, super::member::MODULE_TYPES))
     }
 
-    /// The owners of a region, in the order in which they become its coordinator.
+    /// Returns the owners of a region, in the order in which they become its coordinator.
     pub fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))
     }
 
-    /// How many partitions a node coordinates while all are ready.
+    /// Returns how many partitions a node coordinates when all nodes are ready.
     pub fn led_by(&self, node: NodeId) -> usize {
         let succession = Succession::new(&self.ring, &self.nodes);
         let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
         self.ring.partitions().iter().filter(leads).count()
     }
 
-    /// The first partition with the same owners as this one.
+    /// Returns the first partition that has the same owners as `partition`.
     pub fn group(&self, partition: Partition) -> Partition {
         self.epoch
             .groups
@@ -553,12 +547,12 @@ impl ClusterView {
             .unwrap_or(partition)
     }
 
-    /// A value that is equal only for regions with the same owners.
+    /// Returns a key that is equal only for regions with the same owners.
     pub fn owner_set(&self, region: Region) -> (Partition, usize) {
         (self.group(region.partition), self.ring.owner_count(region))
     }
 
-    /// Whether some nodes are more than half of a region's owners, and of its pending owners.
+    /// Returns whether the nodes selected by `is_among` are a majority of both the active and the pending owners of a region.
     pub fn is_majority(&self, region: Region, is_among: impl Fn(NodeId) -> bool) -> bool {
         let is_met = |owners: &[NodeId]| {
             owners.iter().filter(|it| is_among(**it)).count() > owners.len() / 2
@@ -567,7 +561,7 @@ impl ClusterView {
         is_met(self.ring.owners_of(region)) && (pending.is_empty() || is_met(pending))
     }
 
-    /// Whether the owners that are live and count are a majority.
+    /// Returns whether a majority of a region's owners is live and counts in quorums.
     #[inline]
     pub fn has_majority(&self, region: Region) -> bool {
         self.is_whole || self.is_majority(region, |node| self.counts(node))
@@ -586,18 +580,18 @@ impl ClusterView {
         node == self.me || self.is_live(self.way_to(node))
     }
 
-    /// Whether other nodes than its owners could take writes for a region.
+    /// Returns whether any node besides the owners could accept writes for a region.
     pub fn has_stand_ins(&self, region: Region) -> bool {
         let is_new = |node| !self.ring.owners_of(region).contains(node);
         !self.ring.stand_ins_of(region).is_empty() || self.pending_owners(region).iter().any(is_new)
     }
 
-    /// Whether this node is the whole cluster, and the layout says so too.
+    /// Returns whether this node is the only member and the only owner in the layout.
     pub fn is_sole_everywhere(&self) -> bool {
         self.is_sole_everywhere
     }
 
-    /// Whether this node is the whole cluster.
+    /// Returns whether this node is the only member.
     pub fn is_alone(&self) -> bool {
         self.nodes.len() == 1
     }
@@ -641,7 +635,7 @@ mod tests {
         )
     }
 
-    /// In how many of 16 partitions the first of these nodes is alone.
+    /// Returns for how many of 16 partitions the first node is the only replica.
     fn sole(replicas: u8, nodes: &[(NodeId, Standing)]) -> usize {
         let members: Vec<_> = nodes
             .iter()
@@ -674,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_alone_where_nobody_else_owns_or_sits() {
+    fn node_is_sole_replica_only_without_other_owners_or_stand_ins() {
         let me = standing(1, true, true);
         let other = standing(2, true, true);
         let away = standing(2, false, true);

@@ -1,9 +1,9 @@
-//! Commands of Redis that this store does not know, or always refuses, with the reason: the tables of
-//! `docs/differences.md` are made from this.
+//! The Redis commands that are unsupported or always refused, with the reasons. The tables in `docs/differences.md` are generated
+//! from this file.
 
 use std::fmt::Write;
 
-/// Why a command is absent for good.
+/// Commands that are deliberately not implemented, each with the reason.
 const REASONS: &[(&str, &str)] = &[
     ("pfselftest", "a test of Redis' own code"),
     ("sentinel|config", NO_ELECTIONS),
@@ -20,7 +20,7 @@ const REASONS: &[(&str, &str)] = &[
     ("sentinel|simulate-failure", NO_ELECTIONS),
 ];
 
-/// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
+/// Commands that are recognised but always return an error, each with the reason or an alternative.
 const REFUSED: &[(&str, &str)] = &[
     ("cluster|addslots", SHARES),
     ("cluster|addslotsrange", SHARES),
@@ -74,7 +74,7 @@ const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join m
 
 const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
 
-/// Why a command is always refused, and what to use in its place.
+/// Returns the reason why a command is always refused, or its alternative.
 pub(super) fn instead_of(name: &str) -> &'static str {
     REFUSED
         .iter()
@@ -82,7 +82,7 @@ pub(super) fn instead_of(name: &str) -> &'static str {
         .map_or("", |(_, why)| why)
 }
 
-/// The tables.
+/// Renders the Markdown tables of unsupported and refused commands.
 pub fn absent_markdown() -> String {
     let absent = rows("commands of Redis 7.2 that are not here", REASONS);
     format!(
@@ -91,7 +91,7 @@ pub fn absent_markdown() -> String {
     )
 }
 
-/// A table: commands with the same reason share a row.
+/// Renders one table. Commands with the same reason share a row.
 fn rows(title: &str, reasons: &'static [(&str, &str)]) -> String {
     let mut rows: Vec<(&str, Vec<String>)> = Vec::new();
     for (name, why) in reasons {
@@ -121,7 +121,7 @@ mod tests {
     const REDIS_7_2: &str = include_str!("redis_7_2.txt");
 
     #[test]
-    fn every_command_of_redis_is_here_or_has_a_reason_not_to_be() {
+    fn every_redis_command_is_implemented_or_listed_as_unsupported() {
         let has_reason = |name: &str| REASONS.iter().any(|(absent, _)| name == *absent);
         let unsaid = REDIS_7_2
             .lines()
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_reason_to_be_absent_is() {
+    fn commands_listed_as_unsupported_exist_only_in_redis() {
         for (name, _) in REASONS {
             assert!(
                 REDIS_7_2.lines().any(|known| known == *name)
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_to_be_refused_is() {
+    fn commands_listed_as_refused_return_an_error() {
         let mut replica = TestReplica::new(1);
         replica.session.mode = ClientMode::Cluster;
         for (name, _) in REFUSED {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_calls_itself_refused_is_listed() {
+    fn commands_documented_as_refused_have_a_listed_reason() {
         let refused = everything()
             .filter(|spec| spec.summary.contains("refused") && spec.summary != SHOWS_REFUSALS);
         let unlisted = refused
@@ -170,6 +170,6 @@ mod tests {
         assert_eq!(unlisted.collect::<Vec<_>>(), Vec::<String>::new());
     }
 
-    /// ACL LOG.
+    /// The summary of `ACL LOG`, which contains "refused" although the command is supported.
     const SHOWS_REFUSALS: &str = "Returns what this node has refused users lately.";
 }

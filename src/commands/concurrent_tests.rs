@@ -1,4 +1,4 @@
-//! What concurrent commands on collections come to, as `docs/concurrent.md` says: on both sides, in both orders.
+//! Checks that concurrent commands on two replicas merge as `docs/concurrent.md` describes, in either order.
 
 mod test_cases;
 
@@ -7,7 +7,7 @@ use super::harness::TestReplica;
 use crate::resp::Reply;
 
 #[test]
-fn both_sides_come_to_what_the_document_says_in_either_order() {
+fn concurrent_commands_merge_as_documented_in_either_order() {
     for (before, one, other, asked, expected) in CASES {
         for (mine, theirs) in [(one, other), (other, one)] {
             let mut sides = [TestReplica::new(1), TestReplica::new(2)];
@@ -54,9 +54,9 @@ fn shown(reply: &Reply) -> String {
     }
 }
 
-/// What a removal remembers of the other side's counters outlives whatever is done to the hash later.
+/// The counter tombstones that a deletion leaves must survive any later change to the hash.
 #[test]
-fn an_increment_counts_once_however_the_other_side_has_ended_what_it_was_added_to() {
+fn increment_concurrent_with_deletion_counts_exactly_once() {
     for ended in [
         &["DEL h"][..],
         &["HSET h f 100", "DEL h"],
@@ -80,9 +80,9 @@ fn an_increment_counts_once_however_the_other_side_has_ended_what_it_was_added_t
     }
 }
 
-/// A group that was read on one side of a cut is given what the other side added, whatever its ids; and nothing twice.
+/// After a network partition heals, a consumer group receives the other side's entries exactly once, whatever their ids.
 #[test]
-fn a_group_is_given_what_came_from_the_other_side_behind_what_it_had() {
+fn consumer_group_receives_merged_entries_below_its_last_delivered_id() {
     const READ: &str = "XREADGROUP GROUP g c STREAMS s >";
     for other_reads in [false, true] {
         let mut sides = [TestReplica::new(1), TestReplica::new(2)];
@@ -117,7 +117,7 @@ fn a_group_is_given_what_came_from_the_other_side_behind_what_it_had() {
 }
 
 #[test]
-fn two_entries_of_one_id_are_both_read_and_go_together() {
+fn concurrent_stream_entries_with_one_id_are_read_and_deleted_together() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("XADD s 1-0 f a");
     sides[1].run("XADD s 1-0 f b");
@@ -137,7 +137,7 @@ fn two_entries_of_one_id_are_both_read_and_go_together() {
 }
 
 #[test]
-fn what_both_sides_put_into_a_list_has_one_order_and_stays_together() {
+fn concurrent_list_inserts_converge_without_interleaving() {
     for (one, other) in [
         ("RPUSH l b c", "RPUSH l d e"),
         ("LPUSH l c b", "LPUSH l e d"),
@@ -157,7 +157,7 @@ fn what_both_sides_put_into_a_list_has_one_order_and_stays_together() {
             !one.contains("PUSH") || (lists[0].contains("b c") && lists[0].contains("d e")),
             "{lists:?}"
         );
-        // Later pushes land behind, or before, all of it.
+        // Later pushes go before or after all merged elements.
         sides[0].run("RPUSH l last");
         sides[0].run("LPUSH l first");
         exchange(&mut sides);
@@ -226,7 +226,7 @@ fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
     assert_eq!(shown(&sides[0].run("HGETALL h")), "later 1");
 }
 
-/// What a reply to DYNAMO.GET has under a name.
+/// Returns the named field of a `DYNAMO.GET` reply.
 fn field(reply: &Reply, name: &str) -> Reply {
     let Reply::Map(fields) = reply else {
         panic!("{reply:?}")
@@ -285,7 +285,7 @@ fn siblings_of_an_element_of_a_list_are_shown_and_resolved_by_its_index() {
 }
 
 #[test]
-fn of_two_kinds_under_one_key_either_can_be_kept() {
+fn type_conflict_can_be_resolved_to_either_type() {
     for (kind, asked, kept) in [
         ("set", "GET k", "v"),
         ("string", "SMEMBERS k", "1 2 3 4 5 6 7 8"),
@@ -331,7 +331,7 @@ fn of_two_kinds_under_one_key_either_can_be_kept() {
 }
 
 #[test]
-fn what_was_added_since_a_kind_was_seen_stays_when_it_is_deleted() {
+fn deleting_a_conflicting_type_keeps_concurrently_added_members() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("SET k v");
     sides[1].run("SADD k a b");
@@ -349,7 +349,7 @@ fn what_was_added_since_a_kind_was_seen_stays_when_it_is_deleted() {
 }
 
 #[test]
-fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_resolves_them() {
+fn concurrent_scores_converge_as_siblings_that_a_context_resolves() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("ZADD z 1.5 a 2 b");
     sides[1].run("ZADD z 3 a");
@@ -387,9 +387,9 @@ fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_reso
     }
 }
 
-/// 0.1 + 0.2 + 0.3 is another double than 0.1 + (0.2 + 0.3).
+/// Order matters: as doubles, (0.1 + 0.2) + 0.3 differs from 0.1 + (0.2 + 0.3).
 #[test]
-fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_with_any_coordinator() {
+fn sequential_zincrby_rounds_as_in_redis_across_coordinators() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     let mut score = 0.1f64;
     let mut at = 0;
@@ -411,7 +411,7 @@ fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_with_any_coo
 }
 
 #[test]
-fn an_expired_collection_is_gone_at_once_and_what_is_written_then_stays() {
+fn expired_collection_is_invisible_and_later_writes_persist() {
     let mut replica = TestReplica::new(1);
     for line in [
         "SADD s a b",

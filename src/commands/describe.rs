@@ -1,4 +1,4 @@
-//! Answers `COMMAND` and its subcommands from the table of all commands.
+//! Implements `COMMAND` and its subcommands using the command table.
 
 use bytes::Bytes;
 
@@ -90,7 +90,7 @@ fn list(call: &Call) -> Answer {
     ))
 }
 
-/// The command that stands among the arguments, and its keys.
+/// Resolves the command passed to `COMMAND GETKEYS`, and extracts its keys.
 fn keys(call: &Call) -> Result<(&'static Spec, Vec<Bytes>), crate::commands::CommandError> {
     let args = call.cursor(2).rest();
     let spec = lookup(args).map_err(|_| "ERR Invalid command specified")?;

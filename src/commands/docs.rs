@@ -1,5 +1,4 @@
-//! What COMMAND says of a command: its entry for libraries, its documentation for people. Both follow from the tables,
-//! and are rendered once per process.
+//! Builds the replies of `COMMAND INFO` and `COMMAND DOCS` from the command tables. The full listings are built once per process.
 
 use std::sync::LazyLock;
 
@@ -59,7 +58,7 @@ pub fn entry(spec: &Spec) -> Reply {
     ])
 }
 
-/// Subcommands that libraries are told of: not of what is for machines only, as in Redis.
+/// Returns the subcommands to list. As in Redis, those of system commands are hidden.
 fn shown_children(spec: &Spec) -> &'static [Spec] {
     if spec.internal { &[] } else { spec.children }
 }
@@ -96,7 +95,7 @@ fn docs(spec: &'static Spec) -> Reply {
     }
     let arguments = parse(spec);
     if !arguments.is_empty() {
-        // Where each key has a specification of its own, no key hides within another argument.
+        // Commands with one specification per key have no nested key arguments, so counting top-level keys suffices.
         let mut keys = 0;
         let arguments = arguments.into_iter().map(|one| {
             let at = if spec.access.len() > 1 { keys } else { 0 };
@@ -127,7 +126,7 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
         pairs.push(("key_spec_index", Reply::Int(key_spec)));
     }
     if let Some(token) = argument.token {
-        // An empty word is written in quotes.
+        // The syntax string writes an empty token as `""`.
         pairs.push(("token", Reply::bulk_static(token.trim_matches('"'))));
     }
     let flags = [
@@ -157,8 +156,7 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
     Reply::map(pairs)
 }
 
-/// First, last and step of keys that stand at fixed places; zeros for others. One that keeps its place whatever follows does so
-/// also where there may be more.
+/// Returns (first, last, step) of the keys at fixed positions, or zeros if there are none. Additional movable keys are ignored.
 fn range(spec: &Spec) -> (i64, i64, i64) {
     let shortest = vec![Bytes::new(); spec.arity.unsigned_abs().into()];
     match spec.keys {
@@ -173,8 +171,7 @@ fn int(value: usize) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
-/// Tips for libraries that ask several nodes: what is declared, and what follows from how keys of several partitions
-/// are dealt with.
+/// Returns the command tips for cluster clients: the declared ones, plus those derived from `spec.across`.
 fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
     let derived: &[&str] = match spec.across {
         Across::Split(Combine::Sum) => &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -201,7 +198,7 @@ fn flags(words: &[&'static str]) -> Reply {
     Reply::Set(words.iter().copied().map(Reply::status).collect())
 }
 
-/// Where keys begin, and how to find the others: one specification for keys that are dealt with alike.
+/// Returns the key specifications, one for each group of keys with the same access flags.
 fn key_specs(spec: &Spec) -> Vec<Reply> {
     match spec.keys {
         Keys::None => Vec::new(),
@@ -210,7 +207,7 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
         Keys::Counted { at, .. } => searched(spec, &[KeySearch::At(1), KeySearch::Counted(at, 1)]),
         Keys::Range { first, last, .. } if spec.access.len() > 1 => (0..spec.access.len())
             .map(|at| {
-                // The last one is for all keys that follow.
+                // The last specification covers all remaining keys.
                 let last = if last < 0 && at + 1 == spec.access.len() {
                     last as i64
                 } else {
@@ -224,7 +221,7 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
             })
             .collect(),
         Keys::Range { first, last, step } => {
-            // Counted from the first key, but from the end if negative.
+            // `lastkey` is relative to the first key, or to the end if negative.
             let last = if last < 0 {
                 last as i64
             } else {
@@ -263,7 +260,7 @@ fn searched(spec: &Spec, searches: &[KeySearch]) -> Vec<Reply> {
             KeySearch::Unknown => (typed("unknown", Vec::new()), typed("unknown", Vec::new())),
         };
         let mut words = access_words(spec, nth).to_vec();
-        // A search backwards stops at a key that is spelled like the word.
+        // A backward search can stop early, at a key whose name equals the keyword.
         words.extend(matches!(search, KeySearch::AllAfter(_, ..0)).then_some("incomplete"));
         key_spec(flags(&words), begin, find)
     };
@@ -306,7 +303,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn an_entry_has_ten_parts() {
+    fn command_info_entry_has_ten_fields() {
         let mut bench = Bench::new();
         bench.check(
             "COMMAND INFO echo nosuch",
@@ -326,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn documentation_has_the_shape_of_redis() {
+    fn command_docs_reply_has_the_redis_format() {
         let mut bench = Bench::new();
         bench.run("HELLO 3");
         bench.check(
@@ -347,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_told_once_and_in_order() {
+    fn command_listing_is_sorted_and_has_no_duplicates() {
         assert!(commands().is_sorted_by(|one, other| one.name < other.name));
         let Reply::Array(entries) = all_entries() else {
             panic!("an array")

@@ -4,7 +4,7 @@
 //! expiry before and after) and from the command's declaration, so no command can forget one. If a
 //! write finds an expired key that was not yet deleted, `expired` is published first.
 //!
-//! Deliberately absent: `keymiss` (reads are not watched).
+//! `keymiss` is deliberately unsupported, because reads generate no events.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -20,47 +20,47 @@ use crate::causality::expiry::{Deadline, of_whole};
 use crate::model::key_reader::kind_of_head;
 use crate::model::{Became, Draft, RowKey, Visible};
 
-/// Which events are published, and where to.
+/// The flags of `notify-keyspace-events`: which events are published, and to which channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Classes(pub u32);
 
 impl Classes {
-    /// `K`: to `__keyspace@<db>__:<key>`.
+    /// `K`: publish to `__keyspace@<db>__:<key>`.
     pub const KEYSPACE: Classes = Classes(1);
-    /// `E`: to `__keyevent@<db>__:<event>`.
+    /// `E`: publish to `__keyevent@<db>__:<event>`.
     pub const KEYEVENT: Classes = Classes(1 << 1);
-    /// `S`: to `__subkeyspace@<db>__:<key>`.
+    /// `S`: publish to `__subkeyspace@<db>__:<key>`.
     pub const SUBKEYSPACE: Classes = Classes(1 << 20);
-    /// `T`: to `__subkeyevent@<db>__:<event>`.
+    /// `T`: publish to `__subkeyevent@<db>__:<event>`.
     pub const SUBKEYEVENT: Classes = Classes(1 << 21);
     /// `I`: to `__subkeyspaceitem@<db>__:<key>\n<field>`.
     pub const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
-    /// `V`: to `__subkeyspaceevent@<db>__:<event>|<key>`.
+    /// `V`: publish to `__subkeyspaceevent@<db>__:<event>|<key>`.
     pub const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
-    /// `g`: what can be done to any key.
+    /// `g`: type-independent events, such as `del` and `expire`.
     pub const GENERIC: Classes = Classes(1 << 2);
-    /// `$`
+    /// `$`: string events.
     pub const STRING: Classes = Classes(1 << 3);
-    /// `l`
+    /// `l`: list events.
     pub const LIST: Classes = Classes(1 << 4);
-    /// `s`
+    /// `s`: set events.
     pub const SET: Classes = Classes(1 << 5);
-    /// `h`
+    /// `h`: hash events.
     pub const HASH: Classes = Classes(1 << 6);
-    /// `z`
+    /// `z`: sorted set events.
     pub const SORTED_SET: Classes = Classes(1 << 7);
-    /// `d`: JSON documents.
+    /// `d`: module events, used for JSON documents.
     pub const MODULE: Classes = Classes(1 << 24);
-    /// `x`: what has expired.
+    /// `x`: expired keys.
     pub const EXPIRED: Classes = Classes(1 << 8);
-    /// `e`: what was evicted.
+    /// `e`: evicted keys.
     pub const EVICTED: Classes = Classes(1 << 25);
-    /// `t`
+    /// `t`: stream events.
     pub const STREAM: Classes = Classes(1 << 9);
-    /// `n`: keys that were not there before.
+    /// `n`: newly created keys.
     pub const NEW: Classes = Classes(1 << 10);
 
-    /// As `notify-keyspace-events` spells them; letters that name nothing that happens here are passed over.
+    /// Parses a value of `notify-keyspace-events`, ignoring the letters of unsupported events.
     pub fn of(text: &str) -> Classes {
         const ALL: &str = "g$lshzxetd";
         let letters = text.chars().flat_map(|letter| match letter {
@@ -95,12 +95,12 @@ impl Classes {
         }
     }
 
-    /// Whether all of `other` are among them.
+    /// Returns whether all flags of `other` are set.
     pub const fn has(self, other: Classes) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Whether any event is published. That requires a kind of channel.
+    /// Returns whether any channel type is enabled. Without one, no event is published.
     pub const fn any(self) -> bool {
         self.0 & (Classes::KEYSPACE.0 | Classes::KEYEVENT.0) != 0 || self.has_subkeys()
     }
@@ -118,15 +118,12 @@ impl Classes {
 /// A keyspace event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Its class.
     pub class: Classes,
-    /// Its name.
     pub name: Bytes,
     /// The database of the key.
     pub db: Db,
-    /// The key.
     pub key: Bytes,
-    /// The fields of a hash that it is about.
+    /// The affected hash fields.
     pub fields: Vec<Bytes>,
 }
 
@@ -143,10 +140,10 @@ impl Event {
     }
 }
 
-/// What a call has made of keys since the draft was saved, as events in Redis' order.
+/// Returns the events for a call's changes since the draft's last savepoint, in Redis' order.
 pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
-    // At a read in a script, the draft still shows the changes of the write before it.
+    // During a read in a script, the draft still lists the previous write's changes.
     if matches!(call.spec.run, Handler::Read(_)) {
         return events;
     }
@@ -155,14 +152,14 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
             events.extend(of_key(call, draft.now(), &row, &became));
         }
     }
-    // Rows stand in the order of their changes, but subscribers get the event of the source first.
+    // Rows are listed in order of modification, but the source key's event must come first.
     if let Some(Events::Moves(from, to)) = call.spec.events {
         events.sort_by_key(|event| [from, to].iter().position(|name| event.name == *name));
     }
     events
 }
 
-/// Whether a command may write rows of a key and leave it as it was to those who watch it.
+/// Returns whether a command can write a key's rows without a change that `WATCH` should detect.
 pub fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
@@ -176,8 +173,8 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     }
 }
 
-/// The events for expired data that was deleted since the draft was saved: a key, or hash fields
-/// and, with the last field, the hash.
+/// Returns the events for expired keys and hash fields deleted since the draft's last savepoint. Deleting the last field also
+/// yields `del`.
 pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
@@ -268,7 +265,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                     add(class, name);
                 }
             }
-            // In Redis a module deletes its key without this event.
+            // Redis sends no `del` event when a module deletes its key.
             if class != Classes::MODULE {
                 add(Classes::GENERIC, word(b"del"));
             }
@@ -310,12 +307,12 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
     events
 }
 
-/// The event of a command that ran as steps on several nodes.
+/// Builds the event for a command that ran in separate parts on several nodes.
 pub fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
     Event::new(class_of(spec), own_event(spec), db, key)
 }
 
-/// The deadline of a key; none if the key does not exist.
+/// Returns a key's expiry time, or `None` if the key does not exist.
 fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
     let text = || Visible::of(cell.versions(), now).map(|visible| visible.deadline());
     match kind_of_head(cell, now)? {
@@ -367,7 +364,7 @@ mod tests {
     use super::*;
     use crate::commands::harness::TestReplica;
 
-    /// Names of the events of a line on top of what others made of `k`, as far as they are about that key.
+    /// Runs `before`, then returns the names of the events that `line` causes for the key `k`.
     fn events(before: &[&str], line: &str) -> Vec<Bytes> {
         let mut replica = TestReplica::new(1);
         before.iter().for_each(|line| drop(replica.run(line)));
@@ -543,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_are_spelt_as_in_redis() {
+    fn event_class_letters_are_parsed_as_in_redis() {
         assert!(Classes::of("KEA").has(Classes::EXPIRED) && Classes::of("KEA").any());
         assert!(!Classes::of("A").any() && !Classes::of("KEA").has(Classes::NEW));
         assert!(

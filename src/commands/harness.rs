@@ -1,5 +1,5 @@
-//! A replica in memory: runs commands on rows in a map, and tells another what changed. For unit tests here and for the
-//! comparison with Redis in `tests/differential`, which includes this file.
+//! An in-memory replica that runs commands and exchanges changes with other such replicas. Used by unit tests, and included by
+//! `tests/differential` for comparison with Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use super::testing::FakeHost;
 /// How many databases there are.
 const DATABASES: u8 = 16;
 
-/// Rows of one database, its clock, and the last counter given.
+/// One database's rows, causal clock and last issued dot counter.
 #[derive(Default)]
 struct Rows {
     cells: BTreeMap<Bytes, Arc<Cell>>,
@@ -75,7 +75,7 @@ impl RowSource for Rows {
 }
 
 impl Rows {
-    /// A row without what its head hides.
+    /// Returns a row without the versions hidden by the range tombstone in its key's head row.
     fn shown(&self, row: &Bytes) -> Arc<Cell> {
         let mut cell = self.cells.get(row).cloned().unwrap_or_default();
         if let Some(head) = RowKey::head_of(row)
@@ -88,7 +88,7 @@ impl Rows {
         cell
     }
 
-    /// An apply path without locks: takes in a change of rows, heads before others, and counts their keys anew.
+    /// Applies row changes without locking, head rows first, then recomputes the keys' element counts.
     fn take_in(&mut self, changes: &[(Bytes, RowChange)]) {
         let (heads, others): (Vec<_>, Vec<_>) =
             changes.iter().partition(|(row, _)| RowKey::is_head(row));
@@ -176,7 +176,7 @@ impl lua::Overseer for Nobody {
     }
 }
 
-/// A script's commands, each by itself.
+/// A script host that commits each command separately.
 struct Plain<'a> {
     replica: &'a mut TestReplica,
     read_only: bool,
@@ -198,17 +198,17 @@ impl lua::ScriptHost for Plain<'_> {
 /// A row that changed.
 pub type News = (Db, Bytes, RowChange);
 
-/// A replica of everything.
+/// An in-memory replica that holds all partitions.
 pub struct TestReplica {
-    /// The actor of its dots.
+    /// The actor id under which this replica writes.
     pub actor: ActorId,
     /// Wall time in milliseconds.
     pub now: u64,
-    /// The one connection.
+    /// The session of the only client.
     pub session: Session,
-    /// The node, which has no rows of its own.
+    /// Serves the commands that access node state instead of data.
     host: FakeHost,
-    /// What the other has not been told.
+    /// Changes not yet sent to another replica.
     untold: Vec<News>,
     databases: BTreeMap<Db, Rows>,
     stamps: Hlc,
@@ -236,7 +236,7 @@ impl TestReplica {
         }
     }
 
-    /// Runs a line as a person types it.
+    /// Runs a command in inline syntax.
     pub fn run(&mut self, line: &str) -> Reply {
         self.call(&inline::split(line.as_bytes()).expect("balanced quotes"))
     }
@@ -246,7 +246,7 @@ impl TestReplica {
         self.answer(args).unwrap_or_else(CommandError::into_reply)
     }
 
-    /// Runs a line that writes; the events that it is.
+    /// Runs a write command and returns its keyspace events.
     pub fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
@@ -262,17 +262,17 @@ impl TestReplica {
         events.unwrap_or_default()
     }
 
-    /// Tells `other` all that changed here since the last time.
+    /// Sends all unsent changes to `other`.
     pub fn tell(&mut self, other: &mut TestReplica) {
         other.hear(&self.news());
     }
 
-    /// What changed here since the last time that it was told.
+    /// Removes and returns the unsent changes.
     pub fn news(&mut self) -> Vec<News> {
         std::mem::take(&mut self.untold)
     }
 
-    /// Takes in what changed elsewhere.
+    /// Applies changes from another replica.
     pub fn hear(&mut self, news: &[News]) {
         for (db, row, change) in news.iter().cloned() {
             self.databases
@@ -282,13 +282,13 @@ impl TestReplica {
         }
     }
 
-    /// The cell of a key in the connection's database.
+    /// Returns the stored versions of a key in the selected database.
     pub fn cell(&mut self, key: &str) -> Arc<Cell> {
         let row = RowKey::head(self.session.db, key.as_bytes());
         self.rows(self.session.db).head(&row).unwrap_or_default()
     }
 
-    /// All dots that the replica has seen of the connection's database.
+    /// Returns the causal clock of the selected database.
     pub fn clock(&mut self) -> Clock {
         self.rows(self.session.db).clock.clone()
     }
@@ -300,7 +300,7 @@ impl TestReplica {
             Handler::Read(run) => self.view(self.session.db, |view| run(&call, view)),
             Handler::Write(run) => {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
-                // Nobody else is there to bring something: its time passes.
+                // No other client can supply data, so a blocking command times out immediately.
                 let waits = spec.waits.filter(|_| self.session.multi.is_none());
                 let waits =
                     waits.is_some_and(|waits| matches!((waits.timeout)(&call), Ok(Some(_))));
@@ -325,7 +325,7 @@ impl TestReplica {
         self.databases.entry(db).or_default()
     }
 
-    /// Looks at rows of a database.
+    /// Calls `run` with a read-only view of a database.
     pub fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
         let moment = Moment {
             now: self.now,
@@ -490,7 +490,7 @@ impl TestReplica {
         })
     }
 
-    /// Token and name of every key that is there, by token.
+    /// Returns the ring token and name of every existing key, sorted by token.
     fn keys(&mut self, db: Db) -> Vec<(u64, Bytes)> {
         let now = self.now;
         let heads = self
@@ -612,12 +612,12 @@ impl TestReplica {
     }
 }
 
-/// Redis asks no key whether `*` fits it, which the empty one would deny.
+/// Matches a key against a glob. As in Redis, `*` is special-cased so that it also matches the empty key.
 fn fits(pattern: &[u8], key: &[u8]) -> bool {
     glob::is_everything(pattern) || glob::matches(pattern, key)
 }
 
-/// Clocks stay without gaps only if every dot that was given is named by a change.
+/// Asserts that every issued dot appears in a change. Otherwise causal clocks would have gaps.
 fn assert_all_named<'a>(
     actor: ActorId,
     given: std::ops::Range<u64>,

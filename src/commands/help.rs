@@ -1,4 +1,4 @@
-//! What a container's `HELP` answers, drawn from its table.
+//! The `HELP` subcommand, generated from the parent command's table.
 
 use super::Answer;
 use super::core::call::Call;
@@ -7,7 +7,7 @@ use super::core::session::Session;
 use super::core::spec::{Flags, Group, Handler, Spec};
 use crate::resp::Reply;
 
-/// The `HELP` of a container that came with version `since` of Redis.
+/// Declares the `HELP` subcommand of `container`, introduced in Redis version `since`.
 pub const fn spec(container: &'static str, group: Group, since: &'static str) -> Spec {
     Spec::new("HELP", "", group, Handler::Node(help))
         .of(container)
@@ -15,14 +15,14 @@ pub const fn spec(container: &'static str, group: Group, since: &'static str) ->
         .flags(Flags::LOADING.and(Flags::STALE))
 }
 
-/// `HELP` of any container: each subcommand with its syntax and its sentence.
+/// Lists each subcommand with its syntax and summary.
 pub fn help(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(host
         .find_command(call.spec.container.as_bytes())
         .map_or(Reply::Nil, of))
 }
 
-/// The help of `container`: a line that says how to call it, then two per subcommand, as in Redis HELP last.
+/// Builds the help text: a usage line, then two lines per subcommand, with `HELP` last as in Redis.
 pub fn of(container: &Spec) -> Reply {
     let opening = format!(
         "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn help_stands_between_redis_header_and_footer() {
+    fn help_has_the_redis_header_and_footer() {
         let text = Bench::new().run("SLOWLOG HELP");
         let lines: Vec<&str> = text.split("\r\n").collect();
         assert_eq!(

@@ -1,9 +1,8 @@
-//! What must hold of fields and scores whatever three sides did in whatever order, and whenever they heard of each other.
+//! Property tests for hash fields and sorted set scores under arbitrary concurrent operations on three replicas.
 //!
-//! Each change remembers which others its side had heard of. An element is there if a side wrote or
-//! raised it and no later write or removal had heard of that; it says one of what was written, and
-//! all that was added unheard. And it makes no difference in which order, by which ways and how
-//! often a side hears of changes.
+//! The model records each operation's causal predecessors. An element exists if any write or increment is not superseded by a
+//! later write or removal. Its value is one surviving write plus all surviving increments. The order, route and duplication of
+//! deliveries must not matter.
 
 use std::collections::BTreeSet;
 
@@ -16,23 +15,23 @@ use crate::resp::Reply;
 enum Deed {
     Write(i32),
     Raise(i32),
-    /// Gives an element an end that is far away.
+    /// Sets an expiry time far in the future.
     End,
     Remove,
     RemoveAll,
-    /// Hears all that another side has heard.
+    /// Receives all changes that another replica has.
     Hear,
 }
 
 /// A kind of collection whose elements are registers and counters at once.
 struct Family {
-    /// The command for a deed, if there is one.
+    /// Returns the command for an operation, if this type supports it.
     line: fn(usize, Deed) -> Option<String>,
-    /// What asks for an element.
+    /// The command that reads an element.
     get: &'static str,
-    /// What shows all siblings of one.
+    /// The command that lists an element's siblings.
     siblings: &'static str,
-    /// How many there are.
+    /// The command that counts the elements.
     count: &'static str,
 }
 
@@ -67,11 +66,11 @@ const SCORES: Family = Family {
     count: "ZCOUNT z -inf +inf",
 };
 
-/// So many that what ends the whole names a clock, not each of them.
+/// Enough elements that deleting the key uses a range tombstone instead of removing each element.
 const ELEMENTS: usize = 6;
 const SIDES: usize = 3;
 
-/// A side, what it does, to which element; and from whom it hears, if it does.
+/// (replica, operation, element, source replica if the operation receives changes)
 type Step = (usize, Deed, usize, usize);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -83,12 +82,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Deed::RemoveAll),
         5 => Just(Deed::Hear),
     ];
-    // Most of it is about the same few.
+    // Most operations target the same two elements.
     let element = prop_oneof![3 => 0..2usize, 1 => 0..ELEMENTS];
     prop::collection::vec((0..SIDES, deed, element, 0..SIDES), 1..50)
 }
 
-/// What one side did to an element, if not to all of them, and which deeds it had heard of.
+/// A recorded operation and its causal predecessors. `element` is `None` for an operation on the whole key.
 struct Done {
     element: Option<usize>,
     deed: Deed,
@@ -102,7 +101,7 @@ struct World {
 }
 
 impl World {
-    /// All sides have the same elements.
+    /// Creates replicas that start with the same elements.
     fn new(family: &Family) -> World {
         let sides = (1..=SIDES)
             .map(|actor| (TestReplica::new(actor as u64), BTreeSet::new()))
@@ -132,7 +131,7 @@ impl World {
         heard.insert(self.history.len() - 1);
     }
 
-    /// Has a side hear all that another one has, in another order.
+    /// Delivers to `side` all missing changes that replica `from` has, in a permuted order.
     fn hear(&mut self, side: usize, from: usize, turn: usize) {
         let mut new: Vec<usize> = self.sides[from]
             .1
@@ -150,7 +149,7 @@ impl World {
         heard.extend(new);
     }
 
-    /// What an element may say; nothing if it is to be gone.
+    /// Returns the values that an element may have; empty if it must not exist.
     fn allowed(&self, element: usize) -> BTreeSet<i32> {
         let of_element = |done: &&Done| done.element.is_none_or(|other| other == element);
         let ends =
@@ -199,7 +198,7 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
             deed => world.act(family, *side, *deed, *element),
         }
     }
-    // One hears what it lacks, one all of it once more, and one that had heard nothing all of it backwards.
+    // One replica receives only its missing changes, one receives all changes again, and an empty one receives all in reverse.
     let all: Vec<&[News]> = world.history.iter().map(|done| &done.news[..]).collect();
     let lacks = (0..all.len())
         .filter(|at| !world.sides[0].1.contains(at))

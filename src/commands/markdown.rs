@@ -1,11 +1,11 @@
-//! `COMMANDS.md`, from the tables.
+//! Generates `COMMANDS.md` from the command tables.
 
 use std::fmt::Write;
 
 use super::core::spec::{Group, Handler, Spec};
 use super::docs::commands;
 
-/// The whole document. A test compares it with the one that is checked in.
+/// Renders `COMMANDS.md`. A test compares the result with the checked-in file.
 pub fn commands_markdown() -> String {
     let mut out = String::from(
         "# Commands\n\n\
@@ -54,7 +54,7 @@ const GROUPS: [Group; 19] = [
     Group::Dynamo,
 ];
 
-/// A command's row; a container's subcommands each have theirs in the place of its own.
+/// Renders the table rows of a command and its subcommands. A command that only groups subcommands has no row.
 fn rows(spec: &Spec) -> impl Iterator<Item = String> {
     let own = (!matches!(spec.run, Handler::Container)).then(|| row(spec));
     own.into_iter().chain(
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_has_its_row_under_its_family() {
+    fn command_reference_has_a_row_for_every_command() {
         let text = commands_markdown();
         let family = text
             .split("\n## connection\n")
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_whole() {
+    fn every_markdown_table_row_has_four_columns() {
         for row in commands_markdown()
             .lines()
             .filter(|line| line.starts_with('|'))

@@ -1,12 +1,12 @@
-//! Commands: each declared once, as a row of its family's table, and a pure function over the rows of its keys.
+//! All commands. Each has one declaration in its family's table, and a pure handler function over the rows of its keys.
 //!
-//! No async, no clock, no network, no storage in here. What a command needs of its connection comes as a
-//! [`self::core::session::Session`], what it needs of its node through [`self::core::host::Host`], its rows through a [`View`](crate::model::View)
-//! or a [`Draft`](crate::model::Draft).
+//! Handlers use no async code, clock, network or storage. They access the connection through a [`self::core::session::Session`],
+//! the node through [`self::core::host::Host`], and rows through a [`View`](crate::model::View) or a
+//! [`Draft`](crate::model::Draft).
 //!
 //! Routing, COMMAND, COMMAND DOCS, GETKEYS, metrics labels, COMMANDS.md and the fuzzers derive from the tables.
 //!
-//! Imports point one way. A command that needs the table of all commands asks its host.
+//! Imports are acyclic, as shown below. A handler accesses the full command table only through its `Host`.
 //!
 //! ```text
 //! acl, describe, docs, markdown, script_host ─▶ table ─▶ families ─▶ elements, help ─▶ core

@@ -1,5 +1,5 @@
-//! What tests of the families about connections and nodes share: a node made of plain data, and a bench that runs
-//! commands on it and shows bytes. The comparison with Redis in `tests/differential` includes this file too.
+//! Fixtures for connection and node commands: a fake node, and a connection that returns encoded replies. `tests/differential`
+//! also includes this file.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -22,7 +22,7 @@ use redynamo::commands::node::pubsub::News;
 use redynamo::commands::{Answer, Call, CommandError, Spec, acl, by_full_name, describe, resolve};
 use redynamo::resp::{Reply, encode};
 
-/// The arguments of a command, parted at spaces.
+/// Splits a command line at whitespace.
 pub fn args(command: &str) -> Vec<Bytes> {
     command
         .split_whitespace()
@@ -30,7 +30,7 @@ pub fn args(command: &str) -> Vec<Bytes> {
         .collect()
 }
 
-/// A node at one moment, which notes what is asked of it.
+/// A fake node with a fixed clock, which records the requests that it receives.
 #[derive(Default)]
 pub struct FakeHost {
     pub users: Users,
@@ -261,7 +261,7 @@ impl Bench {
         }
     }
 
-    /// The bytes that `command` is answered with, in the protocol that the session then speaks.
+    /// Runs `command` and returns the reply, encoded in the session's protocol.
     pub fn run(&mut self, command: &str) -> String {
         self.run_args(&args(command))
     }
@@ -278,7 +278,7 @@ impl Bench {
         assert_eq!(self.run_args(&args), expected, "{args:?}");
     }
 
-    /// The bytes that a command is answered with.
+    /// Runs a command and returns the encoded reply.
     pub fn bytes(&mut self, args: &[Bytes]) -> Bytes {
         let reply = self.answer(args).unwrap_or_else(CommandError::into_reply);
         let mut out = BytesMut::new();

@@ -1,4 +1,4 @@
-//! Tests of the tables, of commands on one replica, and of what two replicas make of concurrent commands.
+//! Tests of the command tables, of commands on one replica, and of concurrent commands on two replicas.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::harness::TestReplica;
 use super::*;
 use crate::resp::Reply;
 
-/// A reply as a person reads it: statuses and errors as they are, `(3)` for integers, `nil`, lists in brackets.
+/// Formats a reply for assertions: strings and errors verbatim, integers as `(3)`, `nil`, and arrays in brackets.
 fn shown(reply: &Reply) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let list = |items: &[Reply]| {
@@ -39,7 +39,7 @@ fn check(replica: &mut TestReplica, line: &str, expected: &str) {
     assert_eq!(shown(&replica.run(line)), expected, "{line}");
 }
 
-/// Lines that one replica is given one after the other, and what it answers.
+/// Runs each (command, expected reply) pair in order on a new replica.
 #[track_caller]
 pub(super) fn check_all(script: &[(&str, &str)]) {
     let mut replica = TestReplica::new(1);
@@ -48,12 +48,12 @@ pub(super) fn check_all(script: &[(&str, &str)]) {
         .for_each(|(line, expected)| check(&mut replica, line, expected));
 }
 
-/// Two replicas that have heard of each other's writes.
+/// Returns two empty replicas.
 fn pair() -> (TestReplica, TestReplica) {
     (TestReplica::new(1), TestReplica::new(2))
 }
 
-/// Both tell each other what they have not; then both must hold the same versions of `key`.
+/// Exchanges changes between two replicas, and asserts that they hold the same versions of `key`.
 #[track_caller]
 fn meet(one: &mut TestReplica, other: &mut TestReplica, key: &str) {
     one.tell(other);
@@ -62,7 +62,7 @@ fn meet(one: &mut TestReplica, other: &mut TestReplica, key: &str) {
     assert_eq!(one.clock(), other.clock());
 }
 
-/// Each named field of every sibling in a reply of DYNAMO GET.
+/// Extracts `field` from each sibling in a `DYNAMO GET` reply.
 fn siblings(reply: &Reply, field: &str) -> Vec<String> {
     let Some(Reply::Array(all)) = field_of(reply, "siblings") else {
         panic!("{reply:?}")
@@ -87,7 +87,7 @@ fn context(replica: &mut TestReplica, key: &str) -> String {
 }
 
 #[test]
-fn a_counter_continues_a_value_and_a_value_replaces_a_counter() {
+fn incr_builds_on_a_string_value_and_set_replaces_the_counter() {
     check_all(&[
         ("SET k 5", "OK"),
         ("INCR k", "(6)"),
@@ -125,7 +125,7 @@ fn an_error_changes_nothing() {
 }
 
 #[test]
-fn a_deadline_that_has_passed_deletes() {
+fn expiry_time_in_the_past_deletes_the_key() {
     check_all(&[
         ("SET k v", "OK"),
         ("SET k v PXAT 5", "OK"),
@@ -142,7 +142,7 @@ fn a_deadline_that_has_passed_deletes() {
 }
 
 #[test]
-fn what_has_expired_is_absent_to_every_command() {
+fn commands_treat_an_expired_key_as_missing() {
     let mut replica = TestReplica::new(1);
     for line in [
         "GET k",
@@ -168,7 +168,7 @@ fn what_has_expired_is_absent_to_every_command() {
 }
 
 #[test]
-fn concurrent_sets_become_siblings_and_one_set_with_their_context_replaces_them() {
+fn concurrent_sets_become_siblings_that_a_put_with_context_replaces() {
     let (mut one, mut other) = pair();
     one.run("SET k a");
     other.now += 5;
@@ -187,7 +187,7 @@ fn concurrent_sets_become_siblings_and_one_set_with_their_context_replaces_them(
 }
 
 #[test]
-fn a_put_without_context_adds_a_sibling_and_a_delete_takes_only_what_was_seen() {
+fn put_without_context_adds_a_sibling_and_del_removes_only_seen_versions() {
     let mut replica = TestReplica::new(1);
     replica.run("SET k a");
     let seen = context(&mut replica, "k");
@@ -210,7 +210,7 @@ fn a_put_without_context_adds_a_sibling_and_a_delete_takes_only_what_was_seen() 
 }
 
 #[test]
-fn a_context_of_another_key_or_none_of_ours_is_refused() {
+fn context_that_is_malformed_or_for_another_key_is_rejected() {
     let mut replica = TestReplica::new(1);
     replica.run("MSET k a l b");
     let foreign = context(&mut replica, "l");
@@ -249,7 +249,7 @@ fn a_client_may_not_leave_more_siblings_than_the_limit() {
 }
 
 #[test]
-fn increments_on_both_sides_all_count() {
+fn concurrent_increments_on_two_replicas_all_count() {
     let (mut one, mut other) = pair();
     one.run("SET k 10");
     meet(&mut one, &mut other, "k");
@@ -265,7 +265,7 @@ fn increments_on_both_sides_all_count() {
 }
 
 #[test]
-fn an_increment_counts_against_a_concurrent_set() {
+fn increment_is_added_to_a_concurrently_set_value() {
     let (mut one, mut other) = pair();
     one.run("INCRBY k 5");
     meet(&mut one, &mut other, "k");
@@ -277,7 +277,7 @@ fn an_increment_counts_against_a_concurrent_set() {
 }
 
 #[test]
-fn a_delete_takes_what_it_saw_and_no_more() {
+fn deleting_a_counter_keeps_concurrent_increments() {
     let (mut one, mut other) = pair();
     one.run("INCRBY k 5");
     meet(&mut one, &mut other, "k");
@@ -294,7 +294,7 @@ fn a_delete_takes_what_it_saw_and_no_more() {
 }
 
 #[test]
-fn a_deleted_string_leaves_nothing() {
+fn deleted_string_leaves_no_tombstone() {
     let mut replica = TestReplica::new(1);
     replica.run("SET k v");
     replica.run("DEL k");
@@ -302,7 +302,7 @@ fn a_deleted_string_leaves_nothing() {
 }
 
 #[test]
-fn a_deadline_binds_to_the_value_it_was_set_on() {
+fn expire_does_not_affect_a_concurrently_set_value() {
     let (mut one, mut other) = pair();
     one.run("SET k a");
     meet(&mut one, &mut other, "k");
@@ -315,7 +315,7 @@ fn a_deadline_binds_to_the_value_it_was_set_on() {
 }
 
 #[test]
-fn appending_carries_the_time_to_live_on_so_that_a_concurrent_deadline_binds_to_it() {
+fn concurrent_expire_applies_to_writes_that_keep_the_ttl() {
     let (mut one, mut other) = pair();
     one.run("SET k a EX 100");
     meet(&mut one, &mut other, "k");
@@ -331,7 +331,7 @@ fn appending_carries_the_time_to_live_on_so_that_a_concurrent_deadline_binds_to_
 }
 
 #[test]
-fn of_two_deadlines_the_longer_wins_and_persist_beats_both() {
+fn longer_concurrent_expiry_wins_and_persist_overrides_it() {
     let (mut one, mut other) = pair();
     one.run("SET k a");
     meet(&mut one, &mut other, "k");
@@ -346,7 +346,7 @@ fn of_two_deadlines_the_longer_wins_and_persist_beats_both() {
 }
 
 #[test]
-fn a_renamed_key_takes_its_siblings_and_deadlines_along() {
+fn rename_preserves_siblings_and_their_expiry_times() {
     let mut replica = TestReplica::new(1);
     replica.run("SET k a EX 10");
     replica.run("DYNAMO PUT k - b");
@@ -358,7 +358,7 @@ fn a_renamed_key_takes_its_siblings_and_deadlines_along() {
 }
 
 #[test]
-fn dynamo_get_shows_counter_runs_and_an_absent_key_has_a_context_too() {
+fn dynamo_get_returns_counter_subtotals_and_a_context_for_missing_keys() {
     let mut replica = TestReplica::new(7);
     replica.run("SET k 1");
     replica.run("INCRBY k 4");
@@ -383,7 +383,7 @@ fn dynamo_get_shows_counter_runs_and_an_absent_key_has_a_context_too() {
 }
 
 #[test]
-fn a_command_with_its_own_quorum_keeps_its_keys() {
+fn dynamo_with_reports_the_keys_of_the_wrapped_command() {
     let args = |line: &str| crate::resp::inline::split(line.as_bytes()).unwrap();
     for (line, keys) in [
         ("DYNAMO WITH R 2 GET k", &["k"][..]),
@@ -427,7 +427,7 @@ fn a_command_with_its_own_quorum_keeps_its_keys() {
 }
 
 #[test]
-fn a_prefix_piled_upon_prefixes_costs_no_stack() {
+fn deeply_nested_dynamo_with_does_not_overflow_the_stack() {
     let mut args: Vec<Bytes> = Vec::new();
     for _ in 0..100_000 {
         args.extend([Bytes::from_static(b"DYNAMO"), Bytes::from_static(b"WITH")]);
@@ -436,7 +436,7 @@ fn a_prefix_piled_upon_prefixes_costs_no_stack() {
 }
 
 #[test]
-fn pairs_are_whole_before_a_command_is_split() {
+fn mset_with_an_incomplete_pair_writes_nothing() {
     check_all(&[
         (
             "MSET a 1 b",
@@ -500,7 +500,7 @@ fn summaries_are_sentences() {
     }
 }
 
-/// The fewest words that an argument takes, and whether it may take more.
+/// Returns the minimum number of tokens that an argument consumes, and whether it can consume more.
 fn extent(argument: &Argument) -> (usize, bool) {
     let parts: Vec<(usize, bool)> = argument.arguments.iter().map(extent).collect();
     let least = parts.iter().map(|(least, _)| *least);
@@ -527,7 +527,7 @@ fn extent(argument: &Argument) -> (usize, bool) {
 
 #[test]
 fn arity_follows_from_the_syntax() {
-    // Redis lets these have arguments that it does not look at, or counts them in the command itself.
+    // For these commands, Redis ignores extra arguments or checks their count in the handler.
     let lax = ["quit", "psync", "replconf", "hotkeys|start"];
     for spec in everything()
         .filter(|spec| spec.children.is_empty() && !lax.contains(&spec.full_name().as_str()))
@@ -547,17 +547,17 @@ fn arity_follows_from_the_syntax() {
 }
 
 #[test]
-fn keys_stand_where_arguments_must() {
+fn declared_key_positions_agree_with_arity_and_flags() {
     for spec in everything() {
         let (name, least) = (spec.full_name(), usize::from(spec.arity.unsigned_abs()));
         if let Keys::Range { first, last, step } = spec.keys {
-            // Nothing named means all that there is.
+            // `SUNSUBSCRIBE` without arguments means all channels.
             let least = if name == "sunsubscribe" { 2 } else { least };
             assert!(0 < first && first < least && step > 0, "{name}");
             assert!(last < 0 || last.unsigned_abs() < least, "{name}");
             assert!(spec.allows(least), "{name}");
         }
-        // What the patterns of SORT_RO name is no argument, and the flag says so.
+        // `SORT_RO` has `movablekeys` because its patterns read keys that are not arguments.
         let moves =
             matches!(spec.keys, Keys::Found(..) | Keys::Counted { .. }) || name == "sort_ro";
         assert_eq!(moves, spec.flags.has(Flags::MOVABLEKEYS), "{name}");
@@ -568,7 +568,7 @@ fn keys_stand_where_arguments_must() {
 }
 
 #[test]
-fn flags_agree_with_how_a_command_runs() {
+fn read_and_write_flags_match_the_handler_type() {
     for spec in everything() {
         let writes = spec.flags.has(Flags::WRITE);
         let reads = spec.flags.has(Flags::READONLY);

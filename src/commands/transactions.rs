@@ -1,7 +1,8 @@
 //! MULTI, DISCARD, WATCH and UNWATCH. The server's connection queues the commands in between, and
 //! runs EXEC.
 //!
-//! Keys of one slot: one draft, so all or nothing, and isolated. Keys of several: in order, each exact, not isolated.
+//! A transaction normally commits as one atomic, isolated step. The fallback for keys in several regions runs the commands in
+//! order, without isolation.
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
@@ -12,7 +13,6 @@ use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 pub use crate::commands::core::session::{Multi, Watched, WatchedKey};
 use crate::resp::Reply;
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     Spec::new("DISCARD", "", Group::Transactions, Handler::Session(discard))
         .doc("Gives up a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
@@ -44,9 +44,9 @@ pub static TABLE: &[Spec] = &[
 const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
 const CHEAP: Flags = ALWAYS.and(Flags::FAST).and(Flags::ALLOW_BUSY);
 
-/// EXEC after something could not be queued.
+/// The error of `EXEC` after a command failed to queue.
 pub const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
-/// An EXEC that cannot be run for itself: what it was to run is given up.
+/// Converts an error of `EXEC` itself to `EXECABORT`, which reports the transaction as discarded.
 pub fn aborted(why: CommandError) -> CommandError {
     match why {
         CommandError::Refused(text) | CommandError::Hindered(_, text) => {
@@ -57,7 +57,7 @@ pub fn aborted(why: CommandError) -> CommandError {
     }
 }
 
-/// A command that cannot be queued.
+/// The error for a command that is not allowed in a transaction.
 pub const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
 
 fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
@@ -98,7 +98,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn what_was_not_begun_cannot_end() {
+    fn exec_and_discard_require_multi() {
         let mut bench = Bench::new();
         bench.check("EXEC", "-ERR EXEC without MULTI\r\n");
         bench.check("DISCARD", "-ERR DISCARD without MULTI\r\n");

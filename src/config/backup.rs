@@ -1,4 +1,4 @@
-//! The settings of backups, typed: where they are kept, when they are made, and how a bucket is reached.
+//! Typed backup settings: location, schedule and S3 access.
 
 use std::path::PathBuf;
 
@@ -10,12 +10,10 @@ use super::schedule::Schedule;
 use super::texts::{Unfit, Values};
 use super::types::Secret;
 
-/// Where backups are kept, and when they are made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupConfig {
     /// The location that all nodes share; `None`: each node uses its data directory.
     pub location: Option<SharedLocation>,
-    /// When backups are made.
     pub schedule: Option<Schedule>,
     /// How many complete scheduled backups are kept; 0: all.
     pub keep: usize,
@@ -32,12 +30,11 @@ pub enum SharedLocation {
     Bucket(Box<BucketConfig>),
 }
 
-/// How a bucket is reached.
+/// The connection settings of an S3 bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketConfig {
-    /// The bucket's name.
     pub name: String,
-    /// What all keys begin with: empty, or with a slash at its end.
+    /// The prefix of all object keys: empty, or ending in a slash.
     pub prefix: String,
     /// The URL of the service.
     pub endpoint: String,
@@ -45,15 +42,12 @@ pub struct BucketConfig {
     pub region: String,
     /// Whether the bucket's name goes into the host name instead of the path.
     pub virtual_host: bool,
-    /// The access key's id.
     pub access_key: Option<Secret>,
-    /// Its secret.
     pub secret_key: Option<Secret>,
     /// The token of temporary credentials.
     pub session_token: Option<Secret>,
     /// The source of temporary credentials, if no key is given.
     pub role: Option<RoleSource>,
-    /// The proxy variables.
     pub proxies: Proxies,
     /// Trusted certificate authorities; `None`: those of the system.
     pub authority_file: Option<PathBuf>,
@@ -149,7 +143,7 @@ impl BucketConfig {
             ]
             .map(|name| values.bucket_variable(name).cloned());
         }
-        // Half a key is a mistake, which must not make the node act under another identity.
+        // Incomplete static credentials must not fall back to a role, which is a different identity.
         let role =
             RoleSource::read(values, &region).filter(|_| credentials.iter().all(Option::is_none));
         let [access_key, secret_key, session_token] = credentials;
@@ -239,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_settings_are_named_without_their_secrets() {
+    fn invalid_backup_settings_are_reported_without_secrets() {
         for (text, name) in [
             ("backup-location gs://b", "backup-location"),
             ("backup-location s3://", "backup-location"),

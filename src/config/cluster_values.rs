@@ -1,7 +1,7 @@
-//! The values that `CONFIG SET` has given to the settings of the cluster, and how they rank against a node's own.
+//! The cluster-wide values set by `CONFIG SET`, and their precedence over a node's local configuration.
 //!
-//! Each setting is a register in which the later change wins. A node's files, flags and variables count only for settings
-//! without such a value, or when they were edited since its previous start: so an old file undoes nothing.
+//! Each setting is a last-write-wins register. A local value (file, flag or environment) applies only if there is no cluster
+//! value, or if it was edited since the previous start. So an outdated file cannot revert a change.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -14,34 +14,32 @@ pub type SettingText = (Bytes, Bytes);
 /// The latest change of one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingRecord {
-    /// What was set.
     pub setting: SettingText,
-    /// Wall time in milliseconds, raised above all stamps that its node knew; then that node's id.
+    /// The wall time in milliseconds, raised above all stamps known to the writing node, and that node's id as a tie-breaker.
     stamp: (u64, u64),
 }
 
 wire!(struct SettingRecord { setting, stamp });
 
-/// What a node stores about the settings of the cluster.
+/// A node's persistent copy of the cluster-wide settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterValues {
-    /// Ascending by name. Names of later versions are kept and passed on.
+    /// Sorted by name. Unknown settings from newer versions are kept and propagated.
     records: Vec<SettingRecord>,
-    /// What the node's own configuration last said of each setting; `None` before its first start.
+    /// The last value of each setting in the node's local configuration; `None` before the first start.
     declared: Option<Vec<SettingText>>,
-    /// What `CONFIG REWRITE` has written since. A flag may hide it, so the next start can find either.
+    /// The values written by `CONFIG REWRITE`. A flag may override the file, so the next start may see these or `declared`.
     rewritten: Vec<SettingText>,
 }
 
 wire!(struct ClusterValues { records, declared, rewritten });
 
 impl ClusterValues {
-    /// All records.
     pub fn records(&self) -> &[SettingRecord] {
         &self.records
     }
 
-    /// Equal on nodes with equal records.
+    /// Returns a hash of the records, for comparison between nodes.
     pub fn digest(&self) -> u128 {
         xxh3_128(&self.records.to_bytes())
     }
@@ -54,7 +52,7 @@ impl ClusterValues {
         self.merge(records.map(|setting| SettingRecord { setting, stamp }));
     }
 
-    /// Keeps the later record of each setting. Returns what was new.
+    /// Keeps the newer record of each setting, and returns the updated settings.
     pub fn merge(&mut self, records: impl IntoIterator<Item = SettingRecord>) -> Vec<SettingText> {
         let mut new = Vec::new();
         for record in records {
@@ -72,7 +70,7 @@ impl ClusterValues {
         new
     }
 
-    /// The cluster's text, if it has another one than this.
+    /// Returns the cluster-wide value of a setting if it differs from `text`.
     pub fn overriding(&self, (name, text): &SettingText) -> Option<&Bytes> {
         let record = self.records.iter().find(|it| it.setting.0 == name)?;
         Some(&record.setting.1).filter(|set| *set != text)
@@ -84,7 +82,7 @@ impl ClusterValues {
         before.is_some_and(|it| !it.contains(setting)) && !self.rewritten.contains(setting)
     }
 
-    /// Notes what the node has started with. A value that is absent stays noted, so that its return is no edit.
+    /// Records the local configuration at startup. A removed value stays recorded, so adding it back does not count as an edit.
     pub fn note_declared(&mut self, declared: &[SettingText]) {
         let is_absent = |(name, _): &SettingText| declared.iter().all(|it| it.0 != name);
         self.rewritten.retain(is_absent);
@@ -93,7 +91,7 @@ impl ClusterValues {
         noted.extend_from_slice(declared);
     }
 
-    /// Notes that the node's file now has the cluster's values.
+    /// Records that `CONFIG REWRITE` has written the cluster-wide values to the node's file.
     pub fn note_rewritten(&mut self) {
         self.rewritten = self.records.iter().map(|it| it.setting.clone()).collect();
     }

@@ -3,26 +3,18 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// Where a statement was read.
+/// The source of a configuration statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// A line of a configuration file, counted from 1.
-    File {
-        /// The file as it was named.
-        path: PathBuf,
-        /// The line, counted from 1.
-        line: usize,
-    },
+    File { path: PathBuf, line: usize },
     /// A line of the standard input, counted from 1.
-    Stdin {
-        /// The line, counted from 1.
-        line: usize,
-    },
+    Stdin { line: usize },
     /// An environment variable.
     Environment(String),
     /// The command line.
     Flags,
-    /// No single statement: settings that do not fit together.
+    /// A conflict between settings, rather than a single statement.
     Whole,
 }
 
@@ -44,14 +36,12 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A configuration that cannot be used. Printed the way redis-server prints it, so that what people grep for is there.
+/// An invalid configuration. It is printed in redis-server's format, so that existing log searches match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Where the statement was read.
     pub origin: Origin,
-    /// The statement as it was written; empty if the error belongs to none.
+    /// The offending statement as written; empty if no single statement is at fault.
     pub statement: String,
-    /// What is wrong with it.
     pub why: String,
 }
 
@@ -91,7 +81,7 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
     )
 }
 
-/// The one of `known` that is fewest edits away from `name`, if that is near enough to be a slip of the hand.
+/// Returns the entry of `known` with the smallest edit distance to `name`, if it is close enough to be a typo.
 pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).clamp(1, 4);
     let letters = |word: &str| {
@@ -102,7 +92,7 @@ pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> O
     known
         .into_iter()
         .map(|known| (edits(name, known), known))
-        // Two swapped letters are two edits, and one slip.
+        // Two swapped letters count as two edits, but are a single typo.
         .filter(|(distance, known)| {
             *distance <= allowed || *distance == 2 && letters(known) == letters(name)
         })
@@ -110,7 +100,7 @@ pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> O
         .map(|(_, known)| known)
 }
 
-/// Levenshtein's distance: how many characters must be put in, taken out or changed.
+/// Returns the Levenshtein distance.
 fn edits(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
@@ -136,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_are_counted_as_levenshtein_counts_them() {
+    fn edit_distance_is_the_levenshtein_distance() {
         for (a, b, distance) in [
             ("", "", 0),
             ("", "abc", 3),
@@ -150,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_of_the_hand_finds_its_directive_and_nonsense_finds_none() {
+    fn directive_is_suggested_for_a_typo_but_not_for_an_unrelated_name() {
         assert_eq!(nearest("prt"), Some("port"));
         assert_eq!(nearest("maxmemry"), Some("maxmemory"));
         assert_eq!(nearest("read-qorum"), Some("read-quorum"));

@@ -22,7 +22,7 @@ const HEAD: &str = "\
 # include /etc/redynamo/conf.d/*.conf
 ";
 
-/// The example file's text.
+/// Renders the example `redynamo.conf`.
 pub fn render() -> String {
     let mut text = HEAD.to_owned();
     for group in GROUPS {
@@ -46,7 +46,7 @@ pub fn render() -> String {
     text
 }
 
-/// A default as a file needs it.
+/// Formats a directive's default value in configuration file syntax.
 pub(crate) fn default(directive: &Directive) -> String {
     let text = directive.kind.readable(directive.default);
     if directive.kind.takes_many() && !text.is_empty() {
@@ -63,7 +63,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn the_example_file_is_what_the_table_says() {
+    fn example_file_matches_the_settings_table() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("redynamo.conf");
         if std::fs::read_to_string(&path).unwrap_or_default() != render() {
             std::fs::write(&path, render()).unwrap();
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_without_its_comment_signs_is_the_default_configuration() {
+    fn uncommented_example_file_equals_the_default_configuration() {
         let names: Vec<&str> = GROUPS
             .iter()
             .flat_map(|group| group.rows)

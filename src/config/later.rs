@@ -9,7 +9,7 @@ use super::value::SettingKind;
 const LONG: i128 = i64::MAX as i128;
 const PORT: SettingKind = int(0, 65535);
 
-/// Directives that are accepted and do nothing, by name.
+/// Directives that are accepted and ignored, sorted by name.
 pub(super) const IGNORED: &[Directive] = &[
     hidden("active-defrag-cycle-us", int(0, LONG), "500", Live),
     hidden("aof-load-corrupt-tail-max-size", bytes(0, LONG), "0", Live),
@@ -130,12 +130,11 @@ mod tests {
 
     use super::super::{Sources, Supervised};
 
-    /// What redis-server 8 or valkey-server 8 and 9 know and redis-server 7.2 does not: a name, a tab, a value that
-    /// they take and that is not the default.
+    /// Directives of Redis 8 and Valkey 8 and 9 that Redis 7.2 lacks. Each line has a name, a tab, and a valid non-default value.
     const LATER: &str = include_str!("later.txt");
 
     #[test]
-    fn what_redis_8_and_valkey_know_beyond_redis_7_is_accepted_and_each_named_once() {
+    fn redis_8_and_valkey_directives_are_accepted_and_reported_as_ignored() {
         let settings = Sources {
             stdin: Some(LATER.to_owned()),
             ..Sources::default()
@@ -155,10 +154,9 @@ mod tests {
         );
     }
 
-    /// The file that comes with Valkey 8 sets two directives that Redis 7.2 does not know. Debian's has the server go
-    /// into the background besides.
+    /// Valkey 8's default file sets two directives unknown to Redis 7.2. Debian's version also sets `daemonize`.
     #[test]
-    fn a_valkey_conf_as_it_is_installed_loads() {
+    fn packaged_valkey_conf_loads() {
         let text = "bind 127.0.0.1 -::1\nprotected-mode yes\nport 6379\ndaemonize yes\nsupervised auto\n\
                     pidfile /run/valkey/valkey-server.pid\nlogfile /var/log/valkey/valkey-server.log\n\
                     dir /var/lib/valkey\ndual-channel-replication-enabled no\nhide-user-data-from-log yes\n";

@@ -1,13 +1,11 @@
-//! Every setting, declared once, and the ways a value gets into it: a redis.conf style file, the environment, flags,
-//! `CONFIG SET`. One name everywhere: `port` in a file, `--port` as a flag, `REDYNAMO_PORT` in the environment.
+//! Declares every setting once, and reads values from a redis.conf style file, the environment, flags and `CONFIG SET`. The name
+//! is the same everywhere: `port` in a file, `--port` as a flag, `REDYNAMO_PORT` in the environment.
 //!
-//! The path of a value: [`source`] collects statements from file, environment and flags in that order; each statement
-//! finds its row in the [`table`]; the row's [`SettingKind`] reads the words and gives the canonical text that `CONFIG GET`
-//! prints; [`Config::from_values`] makes the typed snapshot that the program reads; [`Settings`] holds both and swaps
-//! them whole, so that a reader never sees half of a change.
+//! [`source`] collects statements from the file, the environment and flags, in that order. Each is looked up in the [`table`],
+//! and its [`SettingKind`] parses the arguments into the canonical text that `CONFIG GET` prints. [`Config::from_values`] builds
+//! the typed snapshot. [`Settings`] holds both forms and swaps them atomically.
 //!
-//! Deliberately absent: what a setting does. No socket is bound, no file is opened for data and no log is written here,
-//! except that a directive without meaning here is named once in the log.
+//! This module does not apply settings: it binds no sockets and opens no data files. It only logs ignored directives, once.
 
 mod backup;
 mod cluster_values;
@@ -52,7 +50,6 @@ pub use types::{
 };
 pub use value::SettingKind;
 
-/// What names of environment variables begin with.
 pub const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
 
 /// The prefix of the environment variables that carry the secrets of a command line.

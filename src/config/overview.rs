@@ -6,7 +6,7 @@ use super::typed::Config;
 use super::{Bind, Requirement};
 
 impl Config {
-    /// What an operator wants to see when a node starts, one line each: data, names, quorums, addresses.
+    /// Returns the startup summary lines: names, data directory, quorums and addresses.
     pub fn facts(&self) -> Vec<String> {
         let mut facts = vec![
             format!(
@@ -51,7 +51,7 @@ impl Config {
         facts
     }
 
-    /// Where Prometheus finds this node, as seen from this machine.
+    /// Returns the local URL of the Prometheus endpoint.
     pub fn metrics_url(&self) -> Option<String> {
         let scheme = if self.tls.admin_port == Requirement::Yes {
             "https"
@@ -64,7 +64,7 @@ impl Config {
         ))
     }
 
-    /// `host:port` at which a program on this machine reaches standalone mode, or cluster mode if that is all.
+    /// Returns the `host:port` for local clients: the standalone port, or the cluster-mode port if there is no other.
     pub fn client_address(&self) -> String {
         join_port(self.local_host(), self.client_port())
     }
@@ -74,7 +74,7 @@ impl Config {
         self.client_port() != 0
     }
 
-    /// The port by which the node is known.
+    /// Returns the main client port, or 0 if there is none.
     pub fn client_port(&self) -> u16 {
         self.port
             .or(self.tls.port)
@@ -82,7 +82,7 @@ impl Config {
             .unwrap_or_default()
     }
 
-    /// `host:port` at which a program on this machine reaches the node with TLS, if it has to or has a port for it.
+    /// Returns the `host:port` for local TLS clients, if the node has a TLS port or requires TLS.
     pub fn tls_address(&self) -> Option<String> {
         let only_port = self
             .cluster_port
@@ -100,8 +100,7 @@ impl Config {
     }
 }
 
-/// What these settings do in Redis and not here, where a user may rely on it: one line each, with
-/// what to do.
+/// Returns a one-line warning, with advice, for each configured setting that behaves differently than in Redis.
 pub(super) fn doubts(values: &Values) -> Vec<String> {
     let text = |name| values.named(name);
     let evicts = text("maxmemory") != "0" && text("maxmemory-policy") != "noeviction";
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_name_what_an_operator_looks_for() {
+    fn startup_summary_lists_cluster_name_and_addresses() {
         let facts = config("port 7000\nbind * ::1\njoin localhost\ncluster-name c")
             .facts()
             .join("\n");
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_who_comes_from_redis_relies_on_in_vain_is_said() {
+    fn settings_that_behave_differently_from_redis_produce_warnings() {
         let doubts = |text: &str| config(text).doubts.clone();
         assert_eq!(
             doubts("maxmemory 100mb\nappendonly yes\nsave \"\""),

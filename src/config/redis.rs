@@ -46,7 +46,7 @@ pub(super) const REFUSED: &[Directive] = &[refused(
 )
 .alias("slaveof")];
 
-/// Directives that are accepted and do nothing, by name.
+/// Directives that are accepted and ignored, sorted by name.
 pub(super) const IGNORED: &[Directive] = &[
     ignored("active-defrag-cycle-max", int(1, 99), "25", Live),
     ignored("active-defrag-cycle-min", int(1, 99), "1", Live),
@@ -309,7 +309,7 @@ const fn ignored(
     }
 }
 
-/// As [`ignored`], and listed by no pattern: Redis 7.2 does not list these either.
+/// Like [`ignored`], but `CONFIG GET` patterns do not match the directive, as in Redis 7.2.
 pub(super) const fn hidden(
     name: &'static str,
     kind: SettingKind,

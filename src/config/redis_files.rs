@@ -1,4 +1,4 @@
-//! Where a Redis with these settings keeps its data.
+//! The data files that Redis would use with these settings.
 
 use std::path::{Path, PathBuf};
 
@@ -7,15 +7,14 @@ use super::texts::Values;
 /// The files that Redis reads at its start, relative to `dir`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisFiles {
-    /// The RDB file.
     pub rdb: PathBuf,
     /// The manifest of a multi-part AOF.
     pub manifest: PathBuf,
     /// The AOF of a Redis before 7.0.
     pub single_aof: PathBuf,
-    /// Whether the AOF counts, and not the RDB file.
+    /// Whether the AOF is loaded instead of the RDB file.
     pub uses_aof: bool,
-    /// Whether the AOF may end within a command.
+    /// Whether an AOF with a truncated last command is accepted.
     pub accepts_truncated: bool,
 }
 

@@ -1,5 +1,5 @@
-//! `CONFIG REWRITE`: the old file with the present values in the places where it names them, the rest at its end.
-//! Comments, order and lines that are no settings stay. Written beside the old file and moved over it.
+//! `CONFIG REWRITE`: updates existing directives in place and appends the others. Comments, order and other lines are preserved.
+//! The file is replaced atomically.
 
 use std::collections::HashMap;
 use std::fs;
@@ -22,7 +22,7 @@ pub(super) fn rewrite(
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         old => old?,
     };
-    // Comments may be in any encoding and keep it; only a wide one cannot go on beside what is written here.
+    // Comments keep their encoding, except UTF-16, which cannot be mixed with the UTF-8 written here.
     let wide = old.starts_with(&[0xff, 0xfe]) || old.starts_with(&[0xfe, 0xff]);
     let old = if wide {
         statement::decode(&old).into_bytes()
@@ -32,14 +32,14 @@ pub(super) fn rewrite(
     replace(path, &merge(&old, users, text))
 }
 
-/// The new content: see the module.
+/// Returns the file content `old`, updated with the current settings and users.
 fn merge(old: &[u8], users: Vec<String>, text: impl Fn(&Directive) -> String) -> Vec<u8> {
     let old = old.strip_prefix(b"\xef\xbb\xbf").unwrap_or(old);
     let mut lines: Vec<Vec<u8>> = old
         .split(|byte| *byte == b'\n')
         .map(|line| line.trim_ascii().to_vec())
         .collect();
-    // Behind the last line's end is no line.
+    // Drop the empty element after the final newline.
     lines.pop_if(|last| last.is_empty());
     let places = places(&lines);
     let mut appended = Vec::new();
@@ -64,13 +64,13 @@ fn merge(old: &[u8], users: Vec<String>, text: impl Fn(&Directive) -> String) ->
         lines.push(SIGNATURE.into());
     }
     lines.extend(appended);
-    // Lines that were taken out leave at most one blank line.
+    // Collapse the blank lines left by removed directives.
     lines.dedup_by(|line, before| line.is_empty() && before.is_empty());
     lines.push(Vec::new());
     lines.join(&b'\n')
 }
 
-/// The lines that name each directive, under whichever of its names.
+/// Returns the indexes of the lines that set each directive, by name or alias.
 fn places(lines: &[Vec<u8>]) -> HashMap<&'static str, Vec<usize>> {
     let mut places: HashMap<&'static str, Vec<usize>> = HashMap::new();
     for (place, line) in lines
@@ -91,7 +91,7 @@ fn places(lines: &[Vec<u8>]) -> HashMap<&'static str, Vec<usize>> {
     places
 }
 
-/// The lines that say that `directive` is `text`.
+/// Formats the configuration lines that set `directive` to `text`.
 fn statements(directive: &Directive, text: &str) -> Vec<String> {
     let name = directive.name;
     if text.is_empty() {
@@ -113,16 +113,16 @@ fn statements(directive: &Directive, text: &str) -> Vec<String> {
     }
 }
 
-/// Replaces the file whole or not at all, also if the machine stops in between.
+/// Replaces the file atomically and durably.
 pub(super) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    // A link goes on leading to the file, which may hold a password and is read by whom it was.
+    // Preserve symbolic links, and the file's permissions, since it may contain a password.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mode = fs::metadata(path).map(|old| old.permissions());
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let beside = path.with_file_name(format!("{name}.{}.tmp", std::process::id()));
     let result = write_synced(&beside, content, mode.ok()).and_then(|()| fs::rename(&beside, path));
     if result.is_err() {
-        // The first error is the one to report.
+        // Ignore a cleanup failure and report the original error.
         let _ = fs::remove_file(&beside);
     }
     result?;
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_order_stay_values_change_and_new_ones_are_appended() {
+    fn rewrite_keeps_comments_updates_values_and_appends_new_settings() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         let old = "# mine\nmaxclients 10\n\nsave 60 1\nsave 30 2\n# about time\ntimeout 5\nlua-time-limit 7\n";
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_keeps_the_bytes_of_its_comments_its_mode_and_the_link_to_it() {
+    fn rewrite_preserves_comment_bytes_permissions_and_symlinks() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("x.conf"), dir.path().join("link.conf"));

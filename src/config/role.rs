@@ -1,4 +1,4 @@
-//! Chooses the source of temporary credentials for a bucket, by the variables of the AWS SDKs and in their order.
+//! Selects the source of temporary S3 credentials from the AWS SDKs' environment variables, with the SDKs' precedence.
 
 use std::path::PathBuf;
 
@@ -14,9 +14,8 @@ pub enum RoleSource {
         endpoint: String,
         /// The role to assume.
         arn: String,
-        /// The name under which the provider logs its use.
+        /// The role session name, which appears in the provider's audit log.
         session: String,
-        /// The file with the token.
         token_file: PathBuf,
     },
     /// The agent of ECS or of EKS Pod Identity.
@@ -30,7 +29,7 @@ pub enum RoleSource {
     },
     /// The instance metadata service of EC2.
     Instance {
-        /// Its URL, without a final slash.
+        /// The service URL, without a trailing slash.
         endpoint: String,
     },
 }

@@ -1,4 +1,4 @@
-//! A cron expression, read in UTC so that all nodes mean the same moments.
+//! A cron expression, evaluated in UTC so that all nodes agree on the times.
 
 use std::str::FromStr;
 
@@ -12,12 +12,12 @@ use jiff::tz::Offset;
 pub struct Schedule(Box<Cron>);
 
 impl Schedule {
-    /// The first time after `second`.
+    /// Returns the first scheduled time after `second`.
     pub fn after(&self, second: u64) -> Option<u64> {
         to_second(self.0.find_next_occurrence(&to_utc(second)?, false).ok()?)
     }
 
-    /// The last time before `second`.
+    /// Returns the last scheduled time before `second`.
     pub fn before(&self, second: u64) -> Option<u64> {
         to_second(
             self.0
@@ -42,7 +42,7 @@ impl FromStr for Schedule {
     }
 }
 
-/// Joins the fields of an expression, so that a file needs no quotes around them.
+/// Joins the fields of a cron expression, so that it needs no quotes in a configuration file.
 pub(super) fn words(words: &[String], _previous: &str) -> Result<String, String> {
     Ok(words.join(" ").trim().to_owned())
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backup_times_are_in_utc_and_exclude_the_moment_asked_about() {
+    fn next_and_previous_backup_times_are_utc_and_exclude_the_given_time() {
         const DAY: u64 = 86_400;
         let nightly: Schedule = "0 3 * * *".parse().unwrap();
         let three = 20_000 * DAY + 3 * 3600;

@@ -22,7 +22,7 @@ use crate::commands::acl::{Declared, User};
 /// Called with the new snapshot after each change.
 type Watcher = Box<dyn Fn(&Config) + Send + Sync>;
 
-/// The settings. Reading a snapshot takes no lock; changes are made one after the other, each whole or not at all.
+/// The current settings. Reads are lock-free; changes are serialized and atomic.
 pub struct Settings {
     values: Mutex<Values>,
     config: ArcSwap<Config>,
@@ -31,12 +31,12 @@ pub struct Settings {
     renamed: Vec<(String, String)>,
     users: FileUsers,
     declared: Vec<SettingText>,
-    /// Ignored directives that the log has named.
+    /// The ignored directives that have already been logged.
     named: Mutex<HashSet<&'static str>>,
     watchers: Mutex<Vec<Watcher>>,
 }
 
-/// Values are left out: among them are passwords.
+/// Omits the values, since they include passwords.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
@@ -71,7 +71,7 @@ impl Settings {
         }
     }
 
-    /// The present snapshot: cheap, and not to be kept for long.
+    /// Returns the current snapshot. The guard is cheap, but should not be held for long.
     pub fn config(&self) -> Guard<Arc<Config>> {
         self.config.load()
     }
@@ -81,34 +81,33 @@ impl Settings {
         self.file.as_deref()
     }
 
-    /// What an operator should be told about the configuration, one line each: directives that were ignored, variables
-    /// that were passed over.
+    /// Returns one-line notices about ignored directives and environment variables.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
 
-    /// Pairs of `rename-command`: the command and its new name, which is empty if it is to be refused.
+    /// Returns the `rename-command` pairs of old and new name. An empty new name disables the command.
     pub fn renamed_commands(&self) -> &[(String, String)] {
         &self.renamed
     }
 
-    /// The users that its files declared when the node started.
+    /// Returns the ACL users declared in the configuration at startup.
     pub fn users(&self) -> &Declared {
         &self.users.declared
     }
 
-    /// What a user's line would mean under `acl-pubsub-default allchannels`, if the node started without that setting.
+    /// Returns a declared user as parsed under `acl-pubsub-default allchannels`, if the node started without that setting.
     pub fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }
 
-    /// Has `watcher` called with the new snapshot after each change from now on. It must not change settings itself.
+    /// Registers `watcher` to be called with the new snapshot after each change. It must not change settings.
     pub fn watch(&self, watcher: impl Fn(&Config) + Send + Sync + 'static) {
         self.watchers.lock().push(Box::new(watcher));
     }
 
-    /// `CONFIG GET`: names and texts of what `patterns` name. A pattern without wildcards is answered as it was spelt;
-    /// aliases are names of their own; each name is answered once.
+    /// `CONFIG GET`: returns each matching name once, with its value. An exact name keeps the caller's spelling, and aliases
+    /// count as separate names.
     pub fn get<P: AsRef<[u8]>>(&self, patterns: &[P]) -> Vec<(String, String)> {
         let values = self.values.lock();
         let mut found: Vec<(String, String)> = Vec::new();
@@ -135,7 +134,7 @@ impl Settings {
         found
     }
 
-    /// `CONFIG SET`: all of `pairs` or none. The answer is the names that got another value; the error is Redis' reply.
+    /// `CONFIG SET`: applies `pairs` atomically. Returns the names of the changed settings, or Redis' error reply.
     pub fn set<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         pairs: &[(N, V)],
@@ -143,7 +142,7 @@ impl Settings {
         self.set_if(pairs, |_| Ok(()))
     }
 
-    /// [`Settings::set`], if `accept` has nothing against the outcome. Once it has accepted, nothing fails any more.
+    /// Like [`Settings::set`], but `accept` may reject the new configuration. Once it is accepted, the change cannot fail.
     pub fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         pairs: &[(N, V)],
@@ -162,7 +161,7 @@ impl Settings {
             .and_then(|()| Config::from_values(&next))
             .map_err(|unfit| failed(unfit.name, &unfit.why))?;
         if config.cluster_secret.is_none() && self.config().cluster_secret.is_some() {
-            // The peer port stays open to other machines.
+            // Without a secret, the already bound peer port would accept unauthenticated remote peers.
             return Err(failed(
                 "cluster-secret",
                 "the secret of a running node can be changed, but not removed",
@@ -183,18 +182,18 @@ impl Settings {
         Ok(changed.iter().map(|directive| directive.name).collect())
     }
 
-    /// The settings of the cluster that the node's files, flags and variables named when it started.
+    /// Returns the cluster-wide settings that the node's local configuration specified at startup.
     pub fn declared(&self) -> &[SettingText] {
         &self.declared
     }
 
-    /// The present text of a setting, if it is the cluster's.
+    /// Returns the current value of a setting, if it is cluster-wide.
     pub fn cluster_text(&self, name: &[u8]) -> Option<SettingText> {
         Some(text_of(&self.values.lock(), find_cluster_wide(name)?))
     }
 
-    /// Takes over values of the cluster in one change, and returns the settings that changed. A value that does not fit
-    /// this node's other settings is logged and left out.
+    /// Applies cluster-wide values in one update, and returns the changed settings. A value that conflicts with this node's other
+    /// settings is logged and skipped.
     pub fn adopt(&self, settings: &[SettingText]) -> Vec<&'static Directive> {
         let mut values = self.values.lock();
         let (mut changed, mut adopted) = (Vec::new(), None);
@@ -203,7 +202,7 @@ impl Settings {
                 continue;
             };
             let mut next = values.clone();
-            // Read over the defaults, since the text replaces a list to which `CONFIG SET` would add.
+            // Parse against the defaults, so that a list is replaced rather than extended as by `CONFIG SET`.
             let config = read(directive, text, &Values::default()).and_then(|text| {
                 next.put(directive, text);
                 Config::from_values(&next).map_err(|unfit| unfit.why)
@@ -230,7 +229,7 @@ impl Settings {
         changed
     }
 
-    /// Gives a setting its default again, under the rules of [`Settings::set`].
+    /// Resets a setting to its default, with the checks of [`Settings::set`].
     pub fn reset(&self, name: &str) -> Result<(), String> {
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
         self.set(&[(directive.name, directive.default)]).map(drop)
@@ -249,7 +248,7 @@ impl Settings {
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
-    /// Reports changes to the log and to watchers. The doubts in `known` have been logged before.
+    /// Logs new warnings and notifies the watchers. The warnings in `known` have already been logged.
     fn log_changes(&self, changed: &[&'static Directive], known: &[String]) {
         for directive in changed
             .iter()
@@ -286,7 +285,7 @@ fn text_of(values: &Values, directive: &Directive) -> SettingText {
     )
 }
 
-/// The text as clients may see it.
+/// Returns a setting's value for clients, with secrets masked.
 fn shown(values: &Values, directive: &Directive) -> String {
     let text = values.text(directive);
     match directive.kind {
@@ -299,7 +298,7 @@ fn shown(values: &Values, directive: &Directive) -> String {
     }
 }
 
-/// A directive, the one of its names that was used, and a value for it.
+/// A directive, the name or alias that the client used, and the new value.
 type Assignment<'v> = (&'static Directive, &'static str, &'v [u8]);
 
 /// Looks up the directives, and checks in Redis' order: unknown, immutable, named twice. An
@@ -326,7 +325,7 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
             .alias
             .filter(|alias| alias.eq_ignore_ascii_case(name))
             .unwrap_or(directive.name);
-        // Two names of one setting are not noticed: the later value stands, as in Redis.
+        // As in Redis, a name and its alias do not count as duplicates; the later value wins.
         let twice = resolved.iter().any(|(_, known, _)| *known == used);
         let why = match directive.change {
             Mutability::Fixed => Some("can't set immutable config"),
@@ -341,7 +340,8 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     refused.map_or(Ok(resolved), Err)
 }
 
-/// The new text of a setting. Lists are parted at single blanks, and nothing has no parts, as in Redis.
+/// Parses a `CONFIG SET` value into canonical text. As in Redis, lists are split at single spaces, and an empty value is an empty
+/// list.
 fn read(directive: &Directive, value: &[u8], values: &Values) -> Result<String, String> {
     let value = str::from_utf8(value).map_err(|_| "argument must be UTF-8 text")?;
     let words: Vec<String> = if directive.unsplit || !directive.kind.takes_many() {
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn get_answers_patterns_names_and_aliases_each_once() {
+    fn config_get_matches_patterns_exact_names_and_aliases() {
         let settings = settings();
         let names = |patterns: &[&str]| -> Vec<String> {
             settings
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn set_errors_are_those_of_redis() {
+    fn config_set_errors_match_redis() {
         let settings = settings();
         let failed = |name: &str, why: &str| {
             format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_a_setting_as_it_was_called_and_nothing_may_be_a_value() {
+    fn config_set_errors_use_the_given_alias_and_some_values_may_be_empty() {
         let settings = settings();
         let error = settings
             .set(&[("HASH-max-ziplist-value", "x")])
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_changes_everything_or_nothing() {
+    fn config_set_of_several_settings_is_atomic() {
         let settings = settings();
         assert!(
             settings
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn quorums_of_databases_are_set_one_by_one_and_whole_or_not_at_all() {
+    fn config_set_updates_quorums_per_database_and_atomically() {
         let settings = settings();
         assert_eq!(
             settings.set(&[("database-quorum", "5 2 2")]),
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_that_redis_test_suites_make_are_accepted() {
+    fn config_set_accepts_the_values_used_by_redis_test_suites() {
         let settings = settings();
         let pairs = [
             ("save", ""),
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_of_the_cluster_is_shown_to_nobody() {
+    fn cluster_secret_is_masked_in_config_get_and_debug_output() {
         let flags = ["--cluster-secret", "hush"].map(str::to_owned).to_vec();
         let settings = Sources {
             flags,

@@ -1,6 +1,5 @@
-//! Where values come from, in the order in which one overrides the other: file, standard input,
-//! environment, flags. Before all of them comes the file that `REDYNAMO_DEFAULTS` names: the
-//! defaults of an image or a package.
+//! The configuration sources, in increasing precedence: the image or package defaults file named by `REDYNAMO_DEFAULTS`, the
+//! configuration file, standard input, the environment, and flags.
 
 use std::path::PathBuf;
 
@@ -13,15 +12,15 @@ use super::typed::Config;
 use super::users::FileUsers;
 use super::{users, words};
 
-/// The end of the variable that names a file which everything else overrides.
+/// The suffix of `REDYNAMO_DEFAULTS`, which names the configuration file of lowest precedence.
 const DEFAULTS: &str = "DEFAULTS";
 
-/// Everything that may give settings a value.
+/// All sources of configuration values.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// A file of redis.conf's form.
+    /// A file in redis.conf format.
     pub file: Option<PathBuf>,
-    /// Text of that form from the standard input.
+    /// Standard input, in redis.conf format.
     pub stdin: Option<String>,
     /// Environment variables; only `REDYNAMO_*`, `AWS_*` and the proxy variables are read.
     pub environment: Vec<(String, String)>,
@@ -30,7 +29,7 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Reads all sources. The first statement that cannot be used is the error.
+    /// Reads all sources, failing at the first invalid statement.
     pub fn load(self) -> Result<Settings, ConfigError> {
         let mut loader = Loader::default();
         let names_defaults =
@@ -56,8 +55,8 @@ impl Sources {
     }
 }
 
-/// The statements that arguments make: `--name` and the words up to the next `--name`. The first word after a name is a
-/// value whatever it looks like; a name and its values may be one argument, or parted by `=`.
+/// Parses arguments into statements: `--name` and the values up to the next `--name`. The first argument after a name is always a
+/// value. A name and its values may also share one argument, separated by a space or `=`.
 fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
     let mut statements: Vec<Statement> = Vec::new();
     for argument in arguments {
@@ -100,7 +99,7 @@ pub fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, Conf
     Ok(left)
 }
 
-/// `--save --port 1`: people build command lines from arrays, and Redis reads an empty one as `save ""`.
+/// Returns whether `--save` is directly followed by another flag, which Redis reads as `save ""`.
 fn leaves_save_empty(last: &Statement, next: &str) -> bool {
     is_save(last) && next.starts_with("--")
 }
@@ -132,19 +131,19 @@ fn flag(name: &str, argument: &str) -> Result<Statement, ConfigError> {
     Ok(statement)
 }
 
-/// Takes statements, source by source.
+/// Applies configuration statements, one source at a time.
 #[derive(Default)]
 struct Loader {
     values: Values,
-    /// Directives without meaning that were given another value than their default.
+    /// Ignored directives that were set to a non-default value.
     ignored: Vec<&'static str>,
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
-    /// `user` lines, which are read when it is known what a new user may do.
+    /// The `user` lines. They are parsed last, once the default permissions are known.
     users: Vec<Statement>,
-    /// Lists to which the present source has added.
+    /// The list settings that the current source has already added to.
     begun: Vec<&'static str>,
-    /// Directives that stand at a value that is refused.
+    /// Directives currently set to an unsupported value.
     refused: Vec<(&'static str, ConfigError)>,
 }
 
@@ -204,8 +203,8 @@ impl Loader {
         Ok(())
     }
 
-    /// Keeps the error of a value that is refused, unless a later statement takes it back: people override what a file
-    /// says by flags.
+    /// Records or clears the error for an unsupported value. The error is deferred because a later statement or flag may override
+    /// the value.
     fn judge(&mut self, directive: &'static Directive, statement: &Statement) {
         self.refused.retain(|(name, _)| *name != directive.name);
         if directive.meaning == Meaning::Refused && self.values.text(directive) != directive.default
@@ -234,9 +233,8 @@ impl Loader {
         Ok(())
     }
 
-    /// The statements of the environment. A variable that names no directive may belong to another
-    /// program, as those that Kubernetes sets for a service called redynamo: it is noted, not an
-    /// error.
+    /// Converts environment variables into statements. An unknown variable only causes a notice, since Kubernetes sets
+    /// `REDYNAMO_*` variables for a service of that name.
     fn environment(&mut self, variables: Vec<(String, String)>) -> Vec<Statement> {
         let mut statements = Vec::new();
         for (variable, value) in variables {
@@ -261,7 +259,7 @@ impl Loader {
                         words,
                     ));
                 }
-                // Not a setting, but a way to more of them.
+                // `include` is not in the table of settings.
                 None if part == "INCLUDE" => {
                     let origin = Origin::Environment(variable.clone());
                     let words = vec!["include".to_owned(), value.clone()];
@@ -323,7 +321,7 @@ impl Loader {
     }
 }
 
-/// The words of a list that was given as one word with blanks in it, as from the environment or in quotes.
+/// Splits a list given as one argument with spaces, as from the environment or in quotes.
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
         [] if directive.may_be_bare => Ok(vec![String::new()]),
@@ -335,7 +333,7 @@ fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, St
     }
 }
 
-/// Why a directive of Redis cannot be had here.
+/// Returns the error message for an unsupported value of a Redis directive.
 pub(super) fn refusal(directive: &Directive) -> String {
     format!(
         "{} can only be '{}' here: {}",
@@ -432,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_make_no_sense_are_shown() {
+    fn invalid_flags_are_rejected_with_a_reason() {
         let error = from_flags(&["--prt", "1"]).unwrap_err();
         assert_eq!(
             (error.statement.as_str(), &error.origin),
@@ -452,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn joins_of_one_source_add_up_and_the_next_source_begins_afresh() {
+    fn join_addresses_accumulate_within_a_source_and_a_later_source_replaces_them() {
         let sources = Sources {
             stdin: Some("join localhost:1\njoin 127.0.0.1:2".into()),
             flags: strings(&["--join", "localhost:3", "--join", "localhost:4"]),
@@ -472,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_may_come_as_one_quoted_word() {
+    fn list_setting_can_be_given_as_one_quoted_argument() {
         assert_eq!(
             value(&from_text("bind \"127.0.0.1 ::1\"").unwrap(), "bind"),
             "127.0.0.1 ::1"
@@ -491,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_included_from_wherever_settings_come() {
+    fn include_works_as_a_flag_and_as_an_environment_variable() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x.conf");
         std::fs::write(&file, "port 7000\nmaxclients 7\nrename-command KEYS \"\"\n").unwrap();
@@ -524,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_image_wants_gives_way_to_every_other_source() {
+    fn config_file_overrides_the_defaults_file() {
         let dir = tempfile::tempdir().unwrap();
         let (image, own) = (dir.path().join("image.conf"), dir.path().join("redis.conf"));
         std::fs::write(&image, "dir /data\ntimeout 1\n").unwrap();
@@ -554,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_can_be_had_without_some_directives() {
+    fn named_directives_can_be_removed_from_arguments() {
         let given = strings(&[
             "--port",
             "1",
@@ -582,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_redis_conf_loads_and_what_it_cannot_mean_is_named_once() {
+    fn redis_conf_loads_and_ignored_directives_are_reported_once() {
         let text = "save 900 1\nsave 300 10\nappendonly yes\nslave-priority 5\nlist-max-ziplist-entries 9\n\
                     rdbcompression yes\ndaemonize no\nappendonly yes\nrename-command FLUSHALL \"\"\nreplicaof no one";
         let settings = from_text(text).unwrap();
@@ -600,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_dangerous_to_ignore_is_refused_with_a_reason() {
+    fn directives_unsafe_to_ignore_are_rejected_with_a_reason() {
         let cases = [
             ("replicaof 10.0.0.1 6379", "join"),
             ("slaveof 10.0.0.1 6379", "join"),
@@ -632,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_are_no_settings_are_noted() {
+    fn unrelated_environment_variables_are_skipped_with_a_notice() {
         let variables = [
             ("REDYNAMO_PORT", "tcp://10.0.0.1:6379"),
             ("REDYNAMO_SERVICE_HOST", "10.0.0.1"),
@@ -662,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_do_not_fit_together_are_refused_as_a_whole() {
+    fn inconsistent_settings_are_rejected() {
         let cases = [
             ("replicas 3\nread-quorum 4", "read-quorum"),
             ("replicas 1", "read-quorum"),

@@ -1,17 +1,17 @@
-//! Parsers of settings with a syntax of their own. Each takes the words of one statement and the
-//! text until now, and gives the new text; an empty text until now begins a list.
+//! Parsers for settings with special syntax. Each takes a statement's arguments and the previous value, and returns the new
+//! value. An empty previous value starts a new list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::value;
 
-/// Reads the words of one statement; see [`super::SettingKind::Words`].
+/// Parses the arguments of one statement; see [`super::SettingKind::Words`].
 pub type WordsParser = fn(&[String], &str) -> Result<String, String>;
 
-/// Most addresses that one `bind` may name, as in Redis.
+/// The maximum number of addresses in `bind`, as in Redis.
 const MAX_BIND_ADDRESSES: usize = 16;
 
-/// `bind`: each statement replaces the addresses; one empty word means none.
+/// Parses `bind`. Each statement replaces the addresses; `""` clears them.
 pub(super) fn bind(words: &[String], _previous: &str) -> Result<String, String> {
     if words.len() > MAX_BIND_ADDRESSES {
         return Err("Too many bind addresses specified.".to_owned());
@@ -19,7 +19,8 @@ pub(super) fn bind(words: &[String], _previous: &str) -> Result<String, String> 
     Ok(non_empty(words).join(" "))
 }
 
-/// `join`: statements add up. Blanks and commas part addresses, so that one environment variable holds several.
+/// Parses `join`. Statements accumulate. Addresses are separated by spaces or commas, so one environment variable can hold
+/// several.
 pub(super) fn join(words: &[String], previous: &str) -> Result<String, String> {
     let mut addresses: Vec<String> = previous.split_whitespace().map(str::to_owned).collect();
     for address in words
@@ -35,7 +36,7 @@ pub(super) fn join(words: &[String], previous: &str) -> Result<String, String> {
     Ok(addresses.join(" "))
 }
 
-/// `save`: statements of a file add up; one empty word means never.
+/// Parses `save`. Statements in a file accumulate; `""` clears them.
 pub(super) fn save(words: &[String], previous: &str) -> Result<String, String> {
     let wrong = || Err("Invalid save parameters".to_owned());
     if words.iter().all(String::is_empty) {
@@ -99,11 +100,10 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
     Ok(text.join(" "))
 }
 
-/// Most replicas that a quorum may ask for; see `replicas`.
+/// The largest allowed quorum; see `replicas`.
 const MAX_QUORUM: u8 = 16;
 
-/// `database-quorum`: databases that a statement does not name keep their pairs; nothing, or one empty word, means that
-/// none has any. The text is in order of the databases.
+/// Parses `database-quorum`, sorted by database. Unlisted databases keep their R and W; an empty value clears all.
 pub(super) fn database_quorums(words: &[String], previous: &str) -> Result<String, String> {
     if words.iter().all(String::is_empty) {
         return Ok(String::new());
@@ -139,7 +139,7 @@ fn database_quorum([db, read, write]: &[String; 3]) -> Result<(u8, (u8, u8)), St
     }
 }
 
-/// `strict-databases`: each statement replaces the list, which is in order; one empty word means none, `all` every one.
+/// Parses `strict-databases` into a sorted list or `all`. Each statement replaces the list; `""` clears it.
 pub(super) fn strict_databases(words: &[String], _previous: &str) -> Result<String, String> {
     if matches!(words, [word] if word.eq_ignore_ascii_case("all")) {
         return Ok("all".to_owned());
@@ -192,7 +192,7 @@ pub(super) fn oom_scores(words: &[String], _previous: &str) -> Result<String, St
     Ok(words.join(" "))
 }
 
-/// `latency-tracking-info-percentiles`: numbers from 0 to 100; one empty word means none.
+/// Parses `latency-tracking-info-percentiles`: numbers from 0 to 100, or `""` for none.
 pub(super) fn percentiles(words: &[String], _previous: &str) -> Result<String, String> {
     let mut text = Vec::new();
     for word in non_empty(words) {
@@ -212,8 +212,8 @@ pub(super) fn percentiles(words: &[String], _previous: &str) -> Result<String, S
     Ok(text.join(" "))
 }
 
-/// `notify-keyspace-events`: classes of events in the order in which Redis prints them, `A` for all of `g$lshzxetd`. Beside that
-/// Redis prints no `n`; here what is printed is what is kept.
+/// Parses `notify-keyspace-events` into Redis' order, with `A` for all of `g$lshzxetd`. Unlike Redis, it keeps `n` next to `A`,
+/// because the printed text is also the stored value.
 pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<String, String> {
     const ALL: &str = "g$lshzxetd";
     let [word] = words else {
@@ -250,7 +250,7 @@ pub(super) fn replica_of(words: &[String], _previous: &str) -> Result<String, St
     Ok(format!("{host} {port}"))
 }
 
-/// `sentinel-master-name`: names that can stand in an event and in `INFO`.
+/// Parses `sentinel-master-name`. Names are split at commas and whitespace, which would break events and `INFO`.
 pub(super) fn master_names(words: &[String], _previous: &str) -> Result<String, String> {
     let is_separator = |letter: char| letter == ',' || letter.is_whitespace();
     let names = words.iter().flat_map(|word| word.split(is_separator));
@@ -266,7 +266,7 @@ fn non_empty(words: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// An address with a port: `host`, `host:port`, `[v6]`, `[v6]:port`. Without one it is the peer port's default.
+/// Parses `host`, `host:port`, `[v6]` or `[v6]:port`, adding the default peer port if none is given.
 fn with_port(address: &str) -> Result<String, String> {
     let wrong = || {
         format!("'{address}' is not host:port, the address and peer port of a node of the cluster")
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn joins_add_up_and_get_the_default_peer_port() {
+    fn join_addresses_accumulate_and_get_the_default_peer_port() {
         assert_eq!(run(join, "a:1", "").as_deref(), Ok("a:1"));
         assert_eq!(
             run(join, "b,c:2 [::1]:3", "a:1").as_deref(),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn saves_add_up_and_an_empty_one_clears() {
+    fn save_directives_accumulate_and_an_empty_value_clears_them() {
         assert_eq!(
             run(save, "300 100", "3600 1").as_deref(),
             Ok("3600 1 300 100")
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn quorums_of_databases_replace_each_other_one_by_one() {
+    fn database_quorum_overrides_only_the_listed_databases() {
         assert_eq!(
             run(database_quorums, "5 2 2 0 1 3", "").as_deref(),
             Ok("0 1 3 5 2 2")
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_of_events_print_as_redis_prints_them() {
+    fn keyspace_event_classes_print_in_redis_order() {
         let cases = [
             ("KEA", "AKE"),
             ("Elg", "glE"),
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_scores_and_replicas_are_checked() {
+    fn percentiles_oom_scores_and_replicaof_are_validated() {
         assert_eq!(
             run(percentiles, "50 99.90 100", "").as_deref(),
             Ok("50 99.9 100")

@@ -1,4 +1,4 @@
-//! redis.conf text to statements, `include` followed. A statement is a line's words and where it was.
+//! Parses redis.conf text into statements and expands `include`. A statement is a line's words and its location.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,21 +7,20 @@ use super::error::{ConfigError, Origin};
 use super::{table, words};
 use crate::base::glob;
 
-/// How deep files may include files: an own limit, so that a file that includes itself is an error and not a hang.
+/// The maximum nesting of `include`, so that a file that includes itself fails instead of hanging.
 const MAX_INCLUDE_DEPTH: usize = 16;
 
-/// One line that says something.
+/// A configuration line that is neither blank nor a comment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) origin: Origin,
     /// The line as written, without blanks around it.
     pub(super) text: String,
-    /// Its words; never empty.
+    /// The directive name and its arguments; never empty.
     pub(super) words: Vec<String>,
 }
 
 impl Statement {
-    /// A statement that was given as words.
     pub(super) fn from_words(origin: Origin, text: String, words: Vec<String>) -> Statement {
         Statement {
             origin,
@@ -30,7 +29,7 @@ impl Statement {
         }
     }
 
-    /// The error that `why` makes of this statement.
+    /// Returns an error for this statement, with the reason `why`.
     pub(super) fn wrong(&self, why: impl Into<String>) -> ConfigError {
         ConfigError {
             origin: self.origin.clone(),
@@ -39,7 +38,7 @@ impl Statement {
         }
     }
 
-    /// The text without what may be a secret, also where its name is misspelt.
+    /// Returns the statement with secrets masked, even if the directive name is misspelled.
     fn shown(&self) -> String {
         let first = self.text.split([' ', '\t', '=']).next().unwrap_or_default();
         let name = self
@@ -57,7 +56,7 @@ impl Statement {
     }
 }
 
-/// The statements of a file and of the files that it includes, in the place of the include.
+/// Parses a file into statements, expanding each `include` in place.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Statement>, ConfigError> {
     let text = read_file(path).map_err(|why| ConfigError {
         origin: Origin::File {
@@ -73,12 +72,12 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Statement>, ConfigError> {
     })?)
 }
 
-/// The statements of what stands on the standard input.
+/// Parses the text read from standard input into statements.
 pub(super) fn from_stdin(text: &str) -> Result<Vec<Statement>, ConfigError> {
     follow(parse(text, &|line| Origin::Stdin { line })?)
 }
 
-/// Puts the statements of files into the places of the `include` statements that name them.
+/// Replaces each `include` statement with the statements of its files.
 pub(super) fn follow(statements: Vec<Statement>) -> Result<Vec<Statement>, ConfigError> {
     let mut followed = Vec::with_capacity(statements.len());
     statements
@@ -87,8 +86,8 @@ pub(super) fn follow(statements: Vec<Statement>) -> Result<Vec<Statement>, Confi
     Ok(followed)
 }
 
-/// A pattern that matches nothing includes nothing, so that a directory of snippets may be empty; a plain path that is
-/// not there is an error. Relative paths start at the working directory, as in Redis.
+/// Appends a statement, expanding `include`. A pattern may match no file, but a plain path must exist. Relative paths start at
+/// the working directory, as in Redis.
 fn take(
     statement: Statement,
     depth: usize,
@@ -129,8 +128,8 @@ fn read_file(path: &Path) -> Result<String, String> {
     })
 }
 
-/// The text of a configuration in whichever encoding and with whichever ends of lines an editor left it: UTF-8 or UTF-16 with
-/// a mark at the front, else UTF-8. What is none of these is U+FFFD in the text, which only comments may contain.
+/// Decodes a configuration file as UTF-16 if it has that byte order mark, otherwise as UTF-8. Invalid bytes become U+FFFD, which
+/// is allowed only in comments.
 pub fn decode(bytes: &[u8]) -> String {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(
@@ -148,7 +147,7 @@ pub fn decode(bytes: &[u8]) -> String {
         [0xfe, 0xff, text @ ..] => wide(text, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
     };
-    // Lines that end in CR alone would all belong to the first comment.
+    // Convert CR-only line endings, or the whole file would be read as one line.
     if text.contains('\n') {
         text
     } else {
@@ -179,7 +178,7 @@ fn parse(text: &str, origin: &dyn Fn(usize) -> Origin) -> Result<Vec<Statement>,
     Ok(statements)
 }
 
-/// The paths that a pattern matches, sorted; a path that is no pattern as it is.
+/// Returns the sorted files that match a glob pattern. A plain path is returned unchanged.
 fn expand(path: &str) -> Vec<PathBuf> {
     let mut found = vec![PathBuf::new()];
     for component in Path::new(path).components() {
@@ -203,12 +202,12 @@ fn expand(path: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Whether `text` stands for several names, in the eyes of Redis' `include` and `CONFIG GET`.
+/// Returns whether `text` is a glob pattern for `include` and `CONFIG GET`.
 pub(super) fn is_pattern(text: &[u8]) -> bool {
     text.iter().any(|byte| matches!(byte, b'*' | b'?' | b'['))
 }
 
-/// What in `directory` matches; hidden files only if the pattern begins with a dot, as in a shell.
+/// Returns the entries of `directory` that match a pattern. As in a shell, hidden files match only a leading dot.
 fn entries(directory: &Path, name: &[u8]) -> Vec<PathBuf> {
     let here = if directory.as_os_str().is_empty() {
         Path::new(".")
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_blank_lines_say_nothing() {
+    fn config_comments_and_blank_lines_are_skipped() {
         let statements = from_stdin("# a\n\n  port 1 \r\n\t# b\nbind a \"b c\"").unwrap();
         assert_eq!(statements.len(), 2);
         assert_eq!(statements[0].origin, Origin::Stdin { line: 3 });
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_include_stands_for_the_lines_of_its_files_in_order_of_name() {
+    fn include_expands_matching_files_in_name_order() {
         let dir = tempfile::tempdir().unwrap();
         let main = dir.path().join("main.conf");
         for (name, text) in [
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_included_file_that_is_not_there_is_named_with_the_line_that_asks_for_it() {
+    fn missing_include_file_is_reported_with_the_including_line() {
         let dir = tempfile::tempdir().unwrap();
         let main = dir.path().join("main.conf");
         fs::write(&main, "port 1\ninclude /no/such.conf\n").unwrap();
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_comments_do_not_matter_and_a_statement_that_is_no_text_is_named() {
+    fn invalid_utf8_is_allowed_in_comments_and_rejected_in_statements() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         fs::write(&path, b"# caf\xe9\r\nport 1\r\n").unwrap();
@@ -306,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_that_an_editor_puts_at_the_front_is_no_part_of_the_text() {
+    fn decoding_strips_the_byte_order_mark() {
         let text = "port 1\n# \u{e9}\n";
         let wide = |unit: fn(u16) -> [u8; 2]| {
             std::iter::once(0xfeff)
@@ -340,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_that_do_not_balance_are_shown_with_their_line() {
+    fn unbalanced_quotes_are_reported_with_the_line_number() {
         let error = from_stdin("port 1\nrequirepass \"x").unwrap_err();
         assert_eq!(error.origin, Origin::Stdin { line: 2 });
         assert_eq!(error.why, "Unbalanced quotes in configuration line");

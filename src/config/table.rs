@@ -8,14 +8,11 @@ use super::special;
 use super::value::SettingKind;
 use Mutability::{Fixed, Live, Protected};
 
-/// One setting.
+/// The declaration of one setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Directive {
-    /// Its name everywhere.
     pub name: &'static str,
-    /// A second name that Redis knows it by.
     pub alias: Option<&'static str>,
-    /// What its value is.
     pub kind: SettingKind,
     /// The canonical text of its default.
     pub default: &'static str,
@@ -23,15 +20,16 @@ pub struct Directive {
     pub change: Mutability,
     /// Which nodes `CONFIG SET` changes.
     pub scope: SettingScope,
-    /// What it means here.
+    /// Whether the setting is implemented, ignored or refused.
     pub meaning: Meaning,
-    /// One line for people; the reason of refusal for a refused one.
+    /// A one-line description, or the reason why the directive is refused.
     pub doc: &'static str,
-    /// Whether `CONFIG GET` answers it to its exact name only.
+    /// Whether `CONFIG GET` returns the setting only by its exact name, not by pattern.
     pub hidden: bool,
-    /// Whether its value is a secret, which is shown to nobody. One of ours may come from the file that `NAME-file` names.
+    /// Whether the value is a secret that is never shown. An implemented secret may also be read from the file named by
+    /// `NAME-file`.
     pub concealed: bool,
-    /// Whether statements add to it within one source; the next source begins afresh.
+    /// Whether repeated statements in one configuration source accumulate. A later source replaces the list.
     pub accumulates: bool,
     /// Whether a statement without arguments stands for the empty value.
     pub may_be_bare: bool,
@@ -39,9 +37,9 @@ pub struct Directive {
     pub unsplit: bool,
     /// Whether the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
     pub redacted: bool,
-    /// How many words `CONFIG REWRITE` puts on a line; none for all.
+    /// The number of arguments per line written by `CONFIG REWRITE`; `None` for a single line.
     pub words_per_line: Option<usize>,
-    /// What a running node updates when it changes.
+    /// The component to update when the setting changes.
     pub reload: Reload,
 }
 
@@ -52,63 +50,57 @@ pub enum Reload {
     General,
     /// The store's sync policy.
     SyncPolicy,
-    /// R and W of all databases.
+    /// The read and write quorums of all databases.
     Quorums,
-    /// The set of strict databases.
     StrictDatabases,
-    /// The shares of memory.
+    /// The division of `maxmemory` among components.
     Memory,
     /// The threshold of `LATENCY`.
     LatencyMonitor,
     /// The sampling of traces.
     Tracing,
-    /// The slow log.
     SlowLog,
 }
 
 /// Whether `CONFIG SET` may change a setting of a running node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutability {
-    /// Yes.
+    /// Can be changed at run time.
     Live,
-    /// No: it takes a restart.
+    /// Requires a restart.
     Fixed,
-    /// No, in the words in which Redis refuses what could be used for an attack.
+    /// Security-sensitive; refused with Redis' "protected config" error.
     Protected,
 }
 
-/// Whether a setting is the node's or the cluster's.
+/// Whether a setting is per-node or cluster-wide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingScope {
-    /// It is about one process or machine, and a change lasts until that node stops.
+    /// A change affects one node and lasts until that node stops.
     Node,
-    /// It decides what clients get from any node. A change reaches all nodes, and is stored.
+    /// A change is propagated to all nodes and persisted, so that clients see the same behaviour everywhere.
     Cluster,
 }
 
-/// What a setting means here.
+/// Whether a setting is implemented, ignored or refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Meaning {
-    /// It does what its doc says.
+    /// Implemented as documented.
     Ours,
-    /// A directive of Redis: accepted, kept, answered, named once in the log, and nothing more.
+    /// A Redis directive without effect. It is accepted, returned by `CONFIG GET`, and logged once.
     Ignored,
-    /// A directive of Redis of which only the default is accepted: other values would promise
-    /// behaviour that is absent here.
+    /// A Redis directive that accepts only its default, since other values need unsupported behaviour.
     Refused,
 }
 
-/// Settings that belong together.
+/// A section of related settings in the example file and man page.
 #[derive(Debug)]
 pub struct SettingGroup {
-    /// Its heading.
     pub title: &'static str,
-    /// Its settings.
     pub rows: &'static [Directive],
 }
 
 impl Directive {
-    /// Adds the second name.
     pub(super) const fn alias(self, alias: &'static str) -> Directive {
         Directive {
             alias: Some(alias),
@@ -116,12 +108,12 @@ impl Directive {
         }
     }
 
-    /// Adds the line for people.
+    /// Sets the one-line description.
     const fn doc(self, doc: &'static str) -> Directive {
         Directive { doc, ..self }
     }
 
-    /// Makes it one that no pattern lists.
+    /// Hides the setting from `CONFIG GET` patterns.
     const fn hidden(self) -> Directive {
         Directive {
             hidden: true,
@@ -129,49 +121,43 @@ impl Directive {
         }
     }
 
-    /// Declares that statements add to it within one source; the next source begins afresh.
     pub(super) const fn accumulates(mut self) -> Directive {
         self.accumulates = true;
         self
     }
 
-    /// Declares that a statement without arguments stands for the empty value.
     pub(super) const fn may_be_bare(mut self) -> Directive {
         self.may_be_bare = true;
         self
     }
 
-    /// Declares that `CONFIG SET` takes its value as one word, although a file may give several.
     pub(super) const fn unsplit(mut self) -> Directive {
         self.unsplit = true;
         self
     }
 
-    /// Declares that the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
     pub(super) const fn redacted(mut self) -> Directive {
         self.redacted = true;
         self
     }
 
-    /// Has `CONFIG REWRITE` write one line for every `count` words.
     pub(super) const fn words_per_line(mut self, count: usize) -> Directive {
         self.words_per_line = Some(count);
         self
     }
 
-    /// Names the part of a running node that follows it.
     const fn reload(self, reload: Reload) -> Directive {
         Directive { reload, ..self }
     }
 
-    /// Makes it the cluster's. It is then stored and logged as it is, so it cannot be a secret.
+    /// Makes the setting cluster-wide. Such values are stored and logged in plain text, so they cannot be secrets.
     pub(super) const fn cluster_wide(mut self) -> Directive {
         assert!(matches!(self.change, Live) && !self.concealed);
         self.scope = SettingScope::Cluster;
         self
     }
 
-    /// Makes it a secret.
+    /// Marks the value as a secret.
     pub(super) const fn concealed(self) -> Directive {
         Directive {
             concealed: true,
@@ -179,18 +165,18 @@ impl Directive {
         }
     }
 
-    /// Its environment variable.
+    /// Returns the name of the setting's environment variable.
     pub fn variable(&self) -> String {
         format!("{}{}", super::ENVIRONMENT_PREFIX, variable_part(self.name))
     }
 }
 
-/// A name as it is spelt in the environment: capitals and underscores.
+/// Converts a setting name to upper case with underscores, as used in environment variables.
 pub(super) fn variable_part(name: &str) -> String {
     name.to_ascii_uppercase().replace('-', "_")
 }
 
-/// Every directive, those with meaning first.
+/// Iterates over all directives, starting with the implemented ones.
 pub fn all() -> impl Iterator<Item = &'static Directive> {
     GROUPS
         .iter()
@@ -200,18 +186,17 @@ pub fn all() -> impl Iterator<Item = &'static Directive> {
         .chain(later::IGNORED)
 }
 
-/// The directive that has `name` or alias `name`, in any case.
+/// Looks up a directive by name or alias, ignoring case.
 pub fn find(name: &str) -> Option<&'static Directive> {
     let is = |known: &str| known.eq_ignore_ascii_case(name);
     all().find(|directive| is(directive.name) || directive.alias.is_some_and(is))
 }
 
-/// A whole number from `min` to `max`.
 pub(super) const fn int(min: i128, max: i128) -> SettingKind {
     SettingKind::Int { min, max }
 }
 
-/// Bytes from `min` to `max`.
+/// A size in bytes from `min` to `max`.
 pub(super) const fn bytes(min: i128, max: i128) -> SettingKind {
     SettingKind::Bytes { min, max }
 }
@@ -253,7 +238,7 @@ pub(super) const LOG_FORMAT: &[&str] = &["plain", "json", "legacy", "logfmt"];
 pub(super) const LOG_LEVEL: &[&str] = &["debug", "verbose", "notice", "warning", "nothing"];
 pub(super) const SUPERVISED: &[&str] = &["upstart", "systemd", "auto", "no"];
 
-/// The settings that mean something here.
+/// The implemented settings.
 pub static GROUPS: &[SettingGroup] = &[
     SettingGroup {
         title: "Network",
@@ -680,11 +665,11 @@ mod tests {
     use super::*;
     use std::collections::HashSet;
 
-    /// What redis-server 7.0.15 answers to `CONFIG GET *` with nothing configured: a name, a tab, a value.
+    /// The default `CONFIG GET *` output of redis-server 7.0.15, as tab-separated names and values.
     const REDIS_7_0: &str = include_str!("redis_7_0.txt");
 
     #[test]
-    fn every_default_reads_as_itself() {
+    fn default_values_are_in_canonical_form() {
         for directive in all().filter(|directive| directive.name != "dir") {
             let words: Vec<String> = if directive.kind.takes_many() && !directive.default.is_empty()
             {
@@ -704,7 +689,7 @@ mod tests {
     fn no_name_is_declared_twice() {
         let mut seen = HashSet::new();
         for directive in all() {
-            // Two names of one directive may be one variable.
+            // A directive's name and alias may map to the same environment variable.
             let names: HashSet<String> = std::iter::once(directive.name)
                 .chain(directive.alias)
                 .map(variable_part)
@@ -716,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_that_redis_lists_is_known_with_its_default() {
+    fn all_redis_directives_are_known_and_ignored_ones_keep_redis_defaults() {
         for line in REDIS_7_0.lines() {
             let (name, value) = line.split_once('\t').unwrap();
             let directive = find(name).unwrap_or_else(|| panic!("{name} is not known"));
@@ -733,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_valkey_gave_to_settings_of_redis_mean_the_same() {
+    fn valkey_setting_names_are_aliases_of_the_redis_names() {
         let names = [
             (
                 "commandlog-execution-slower-than",
@@ -764,7 +749,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_with_meaning_has_one_sentence_or_more() {
+    fn every_implemented_setting_has_a_description() {
         for directive in GROUPS.iter().flat_map(|group| group.rows) {
             assert!(directive.doc.ends_with(['.', ')']), "{}", directive.name);
         }

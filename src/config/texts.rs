@@ -12,9 +12,9 @@ use super::types::Secret;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Values {
     given: BTreeMap<&'static str, String>,
-    /// Secrets that were read from files, by the name of their own setting.
+    /// Secrets read from `NAME-file` settings, keyed by `NAME`.
     from_files: BTreeMap<&'static str, Secret>,
-    /// The `AWS_*` and proxy variables. They are no settings, so that `CONFIG REWRITE` never writes them into a file.
+    /// The `AWS_*` and proxy variables. They are kept apart from the settings, so `CONFIG REWRITE` never writes them.
     bucket_variables: BTreeMap<String, Secret>,
 }
 
@@ -33,19 +33,18 @@ impl Values {
         self.bucket_variables.get(name)
     }
 
-    /// The text of a setting.
+    /// Returns a setting's configured value, or its default.
     pub(super) fn text(&self, directive: &Directive) -> &str {
         self.given
             .get(directive.name)
             .map_or(directive.default, String::as_str)
     }
 
-    /// Gives a setting a text.
     pub(super) fn put(&mut self, directive: &Directive, text: String) {
         self.given.insert(directive.name, text);
     }
 
-    /// Whether a setting was given, be it with its default.
+    /// Returns whether a setting was set explicitly, even to its default.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
@@ -72,8 +71,7 @@ impl Values {
         Some(self.owned(name)).filter(|text| !text.is_empty())
     }
 
-    /// A file beside the data, as in Redis, which goes to `dir` before it opens one. Without `dir` it stays where it was
-    /// started.
+    /// Resolves a path setting relative to `dir`, as in Redis, or to the working directory if `dir` is not set.
     pub(super) fn file(&self, name: &'static str) -> Option<PathBuf> {
         let path = PathBuf::from(self.optional(name)?);
         Some(
@@ -83,7 +81,7 @@ impl Values {
         )
     }
 
-    /// Reads the files of secrets whose settings are `wanted`. The end of the line is no part of a secret.
+    /// Reads secrets from the `NAME-file` settings selected by `wanted`, stripping the trailing newline.
     pub(super) fn read_secrets(&mut self, wanted: impl Fn(&str) -> bool) -> Result<(), Unfit> {
         for secret in table::all().filter(|directive| directive.concealed) {
             let Some(Directive { name, .. }) = table::find(&format!("{}-file", secret.name)) else {
@@ -124,7 +122,7 @@ impl Values {
         self.number(name).map(Duration::from_millis)
     }
 
-    /// Seconds, where 0 stands for never.
+    /// Returns a setting given in seconds, or `None` for 0.
     pub(super) fn seconds(&self, name: &'static str) -> Result<Option<Duration>, Unfit> {
         Ok(Some(self.number(name)?)
             .filter(|seconds| *seconds > 0)
@@ -132,7 +130,7 @@ impl Values {
     }
 }
 
-/// Settings that do not fit together: the one to change, and why.
+/// A conflict between settings: the setting to change, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Unfit {
     pub(super) name: &'static str,

@@ -5,32 +5,29 @@ use std::path::PathBuf;
 use super::texts::{Unfit, Values};
 use super::types::Secret;
 
-/// The cache of sessions takes its room at once, so there is a limit, also where Redis has none.
+/// The TLS session cache is preallocated, so it is capped even where Redis has no limit.
 const MAX_SESSIONS: usize = 1 << 20;
 
-/// Whether something is asked of the other side of a connection.
+/// Whether TLS or a certificate is required from the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// It is not.
     No,
     /// The other side chooses.
     Optional,
-    /// It is required.
     Yes,
 }
 
 /// A certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyFiles {
-    /// The certificate, with its chain behind it.
+    /// The certificate, followed by its chain.
     pub certificate: PathBuf,
-    /// The key; it may be in the same file.
+    /// The private key, which may be in the certificate's file.
     pub key: PathBuf,
-    /// What the key is encrypted with.
+    /// The passphrase of the private key.
     pub password: Option<Secret>,
 }
 
-/// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
     /// Port of standalone mode over TLS.
@@ -49,19 +46,19 @@ pub struct TlsConfig {
     pub client: Option<KeyFiles>,
     /// A file of trusted authorities.
     pub authority_file: Option<PathBuf>,
-    /// A directory of them.
+    /// A directory of trusted CA certificates.
     pub authority_dir: Option<PathBuf>,
-    /// Certificates of clients.
+    /// Whether clients must present a certificate.
     pub auth_clients: Requirement,
-    /// Whether the common name of a client's certificate is its user.
+    /// Whether a client is logged in as the ACL user named by its certificate's common name.
     pub user_by_name: bool,
-    /// Versions, in OpenSSL's words.
+    /// The allowed TLS versions, in OpenSSL syntax.
     pub protocols: String,
-    /// Suites of TLS 1.3, likewise.
+    /// The TLS 1.3 cipher suites, in OpenSSL syntax.
     pub ciphersuites: String,
-    /// Suites of TLS 1.2, likewise.
+    /// The TLS 1.2 cipher suites, in OpenSSL syntax.
     pub ciphers: String,
-    /// Whether this node's order of suites counts, and not the client's.
+    /// Whether the server's cipher order takes precedence over the client's.
     pub prefer_server_ciphers: bool,
     /// How many sessions of clients can be resumed, and for how many seconds.
     pub session_cache: Option<(usize, u64)>,
@@ -122,7 +119,7 @@ impl TlsConfig {
             || self.admin_port != Requirement::No
     }
 
-    /// Whether certificates of others are judged.
+    /// Returns whether peer or client certificates are verified, which requires a CA.
     pub fn needs_authority(&self) -> bool {
         self.cluster != Requirement::No
             || (self.serves_clients() && self.auth_clients != Requirement::No)

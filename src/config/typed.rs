@@ -1,4 +1,4 @@
-//! The settings as the program reads them: typed, checked together, with derived values filled in.
+//! The typed configuration: validated, with derived values filled in.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const PEER_PORT_OFFSET: u16 = 10_000;
 const ADMIN_PORT_OFFSET: u16 = 20_000;
 const LOOPBACK: &str = "127.0.0.1 -::1";
 
-/// A snapshot of the settings. Made whole, never changed: [`super::Settings`] swaps one for the next.
+/// An immutable snapshot of the settings. [`super::Settings`] replaces it on each change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Addresses for clients and for the admin port.
@@ -34,43 +34,39 @@ pub struct Config {
     pub cluster_port: Option<u16>,
     /// The path of the Unix socket for clients.
     pub unix_socket: Option<PathBuf>,
-    /// Its permissions.
     pub unix_socket_mode: Option<u32>,
     /// The port that serves only Sentinel clients.
     pub sentinel_port: Option<u16>,
-    /// Its password.
     pub sentinel_password: Option<Secret>,
-    /// The names that are set for Sentinel clients.
+    /// The master names reported to Sentinel clients.
     pub sentinel_names: Vec<String>,
-    /// Addresses for other nodes.
+    /// The addresses on which to listen for peers.
     pub peer_bind: Vec<Bind>,
-    /// Port for other nodes.
     pub peer_port: u16,
     /// Port for /metrics, /health and /ready; `None`: not served.
     pub admin_port: Option<u16>,
-    /// Whether the operator asked for that port: the node does not start without it then.
+    /// Whether `admin-port` was set explicitly, which makes a failure to bind it fatal.
     pub needs_admin_port: bool,
-    /// Address that others are told to use for this node; `None`: the one they see.
+    /// The address announced for this node; `None`: detected automatically.
     pub announce_ip: Option<String>,
-    /// Port that cluster clients are told to use; `None`: the one of cluster mode.
+    /// The port announced to cluster clients; `None`: `cluster_port`.
     pub announce_port: Option<u16>,
     /// Connections that the kernel may hold before they are accepted.
     pub tcp_backlog: u32,
     /// Whether metrics are shown under redis_exporter's names as well.
     pub metrics_redis_compat: bool,
-    /// Silence after which a client's connection is probed.
+    /// The idle time after which TCP keepalive probes are sent to a client.
     pub tcp_keepalive: Option<Duration>,
     /// Idleness after which a client is disconnected.
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
     pub join: Vec<String>,
-    /// Whether a cluster is founded only when a majority of `join` has none.
+    /// Whether creating a cluster requires a majority of the `join` nodes to report that they have none.
     pub found_by_majority: bool,
-    /// Whether a place in a cluster that holds data waits for an operator to commit it.
+    /// Whether joining a cluster that holds data is only staged, until an operator commits the layout change.
     pub join_staged: bool,
-    /// What this node is called.
     pub node_name: String,
-    /// Nodes of another cluster name are turned away.
+    /// Peers with a different cluster name are rejected.
     pub cluster_name: String,
     /// The secret with which nodes authenticate each other.
     pub cluster_secret: Option<Secret>,
@@ -78,31 +74,29 @@ pub struct Config {
     pub alternate_secret: Option<Secret>,
     /// This node's failure zone.
     pub zone: String,
-    /// Share of the data, against the weights of other nodes.
+    /// This node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
-    /// Pieces of the key space; a power of two.
+    /// The number of partitions; a power of two.
     pub partitions: u16,
     /// How long another node may take for an answer.
     pub peer_timeout: Duration,
-    /// Silence after which another node is taken for dead.
+    /// How long a peer may be unresponsive before it is considered dead.
     pub failure_timeout: Duration,
     /// By how much another node's clock may be ahead.
     pub max_clock_skew: Duration,
-    /// N.
+    /// The replication factor, N.
     pub replicas: u8,
-    /// R.
     pub read_quorum: u8,
-    /// W.
     pub write_quorum: u8,
-    /// In how many zones a write must be.
+    /// The number of zones that must acknowledge a write.
     pub write_zones: u8,
     /// Whether read leases are given and used.
     pub read_leases: bool,
     /// Whether the first owner of each partition coordinates it.
     pub spread_coordinators: bool,
-    /// Databases with quorums of their own: database, R, W; in order of the databases.
+    /// Per-database quorums as (database, R, W), sorted by database.
     pub database_quorums: Vec<(u8, u8, u8)>,
-    /// Databases in which only owners count, and no stand-ins.
+    /// The databases with strict quorums, in which stand-ins do not count.
     pub strict_databases: StrictDatabases,
     /// Directory of the data, absolute.
     pub dir: PathBuf,
@@ -114,73 +108,70 @@ pub struct Config {
     pub disk_stall_timeout: Option<Duration>,
     /// The time between two scrubs; none if they run only on request.
     pub scrub_interval: Option<Duration>,
-    /// Bytes for the cache of rows; `None`: chosen from the machine's memory.
+    /// The memory limit of the process, in bytes; `None`: derived from the machine's memory.
     pub maxmemory: Option<u64>,
-    /// Memory for large requests and replies, in bytes; none: chosen by the machine's.
+    /// The memory for large requests and replies, in bytes; `None`: chosen automatically.
     pub max_in_flight: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
-    /// What a new node loads.
+    /// The Redis data files that a new node loads at its first start.
     pub redis_files: RedisFiles,
-    /// Where backups are kept, and when they are made.
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
     pub background_throttle: bool,
     /// The target for the 99th percentile of command latency; `None`: derived.
     pub background_limit: Option<Duration>,
-    /// Bytes a second that background work may always take.
+    /// The minimum rate of throttled background work, in bytes per second.
     pub background_floor: u64,
-    /// Within which time each partition is compared with each of its other owners.
+    /// The period within which anti-entropy compares each partition with all its other owners.
     pub sync_interval: Duration,
-    /// Most bytes of hints.
+    /// The maximum bytes stored for hinted handoff.
     pub hint_limit: u64,
     /// Clients that may be connected at once.
     pub maxclients: u32,
     /// Longest argument of a request, in bytes.
     pub proto_max_bulk_len: u64,
-    /// Most bytes of requests that may wait for one client.
+    /// The maximum bytes of buffered requests per client.
     pub client_query_buffer_limit: u64,
-    /// Limits of replies waiting for clients that are not in a subscription.
+    /// The output buffer limits of normal clients.
     pub output_limit: OutputLimit,
-    /// Limits of messages waiting for subscribers.
+    /// The output buffer limits of subscribers.
     pub pubsub_output_limit: OutputLimit,
-    /// Which changes of keys are published, as letters.
+    /// The flags of `notify-keyspace-events`.
     pub keyspace_events: String,
-    /// Milliseconds that a script runs before others are told that it is busy; 0: never.
+    /// Milliseconds that a script may run before other clients get `BUSY`; 0: never.
     pub busy_reply_threshold: u64,
     /// Milliseconds after which a script is ended; 0: never.
     pub script_timeout_ms: u64,
-    /// Most keys in the tracking table; 0: no limit.
+    /// The maximum keys tracked for client-side caching; 0: no limit.
     pub tracked_keys: usize,
     /// Whether the costly assertions run too.
     pub check_invariants: bool,
     /// Whether `redis-version` is 7.2.
     pub announces_7_2: bool,
-    /// How long a node that stops waits for clients that it told to go elsewhere.
+    /// How long a stopping node waits for its clients to move to other nodes.
     pub shutdown_timeout: Duration,
-    /// How long a command takes that belongs into the slow log; `None`: none does.
+    /// The slow log threshold; `None`: disabled.
     pub slowlog_slower_than: Option<Duration>,
     /// Whether the slow log keeps the traces of its commands.
     pub slowlog_trace: bool,
     /// `host:port` of the trace collector.
     pub trace_collector: Option<String>,
-    /// One command in so many is traced for it.
+    /// One in this many commands is traced and sent to the collector.
     pub trace_one_in: u64,
     /// How many commands the slow log keeps.
     pub slowlog_max_len: usize,
-    /// The settings of streams.
     pub stream_settings: StreamSettings,
-    /// Up to which sizes collections count as compact.
+    /// The sizes up to which collections report a compact encoding, such as listpack.
     pub compact_limits: CompactLimits,
     /// When keys are evicted, and which.
     pub eviction: EvictionRules,
-    /// The name of the eviction policy.
     pub maxmemory_policy: String,
-    /// Milliseconds from which LATENCY keeps what took long; 0: nothing.
+    /// The latency monitor threshold in milliseconds; 0: disabled.
     pub latency_threshold_ms: u64,
-    /// Whether it is shown how long calls of each command took.
+    /// Whether per-command latencies are reported.
     pub latency_tracking: bool,
-    /// Which percentiles of that, as numbers.
+    /// The latency percentiles to report, separated by spaces.
     pub latency_percentiles: String,
     /// Without a password, serve this machine only.
     pub protected_mode: bool,
@@ -188,7 +179,6 @@ pub struct Config {
     pub requirepass: Option<Secret>,
     /// Which ports speak TLS, and how.
     pub tls: TlsConfig,
-    /// File of users.
     pub acl_file: Option<PathBuf>,
     /// Whether a new user may use all channels.
     pub acl_all_channels: bool,
@@ -196,17 +186,14 @@ pub struct Config {
     pub acl_log_max_len: usize,
     /// How long a client may take to log in; `None`: for ever.
     pub login_timeout: Option<Duration>,
-    /// Clients that may stay without having logged in.
+    /// The maximum number of unauthenticated connections.
     pub maxclients_unauthenticated: usize,
-    /// How much is logged.
     pub log_level: LogLevel,
     /// File to log to; `None`: standard output.
     pub log_file: Option<PathBuf>,
-    /// Form of log lines.
     pub log_format: LogFormat,
-    /// File that holds the process id.
     pub pid_file: Option<PathBuf>,
-    /// The supervisor that is told that the node is ready.
+    /// The process supervisor to notify when the node is ready.
     pub supervised: Supervised,
     /// Threads that serve clients and peers; `None`: one for every two cores.
     pub io_threads: Option<usize>,
@@ -214,12 +201,12 @@ pub struct Config {
     pub daemonize: bool,
     /// Stop when the standard input closes.
     pub exit_with_stdin: bool,
-    /// What of these settings does not work as in Redis, and what to do: one line each.
+    /// One-line warnings about settings that behave differently than in Redis.
     pub doubts: Vec<String>,
 }
 
 impl Config {
-    /// The snapshot of `values`, if they fit together.
+    /// Builds and validates a snapshot of `values`.
     pub(super) fn from_values(values: &Values) -> Result<Config, Unfit> {
         let config = Config::read(values)?;
         config.check()?;
@@ -407,7 +394,7 @@ impl Config {
     }
 
     fn check_database_quorums(&self) -> Result<(), Unfit> {
-        // Its N may be another one than that of all: where R or W is larger, all owners must answer.
+        // R and W are not checked against `replicas`, since a database may have its own N. A larger quorum means all owners.
         let databases = self.databases;
         match self
             .database_quorums
@@ -524,7 +511,7 @@ fn derived_port(
     if let Some(port) = non_zero(values.number(name)?) {
         return Ok(Some(port));
     }
-    // Above, or below where that is no port. One of both is.
+    // Subtract the offset if adding it would exceed 65535.
     Ok(base.map(|base| {
         base.checked_add(offset)
             .unwrap_or(base.saturating_sub(offset))
@@ -650,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_settings_is_complete() {
+    fn empty_configuration_yields_the_defaults() {
         let config = config("");
         assert_eq!((config.port, config.cluster_port), (Some(6379), None));
         assert_eq!((config.peer_port, config.admin_port), (16379, Some(26379)));
@@ -675,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_follow_from_the_one_that_is_served() {
+    fn peer_and_admin_ports_derive_from_the_client_port() {
         assert_eq!(config("port 7000").peer_port, 17000);
         assert_eq!(config("port 0\ncluster-port 7000").admin_port, Some(27000));
         assert_eq!(config("admin-port off").admin_port, None);
@@ -700,7 +687,7 @@ mod tests {
     }
 
     #[test]
-    fn files_without_a_path_lie_in_the_directory_that_is_set() {
+    fn relative_paths_resolve_against_the_dir_setting() {
         let log = |text: &str| config(text).log_file.clone().unwrap();
         assert_eq!(log("dir /d\nlogfile x.log"), Path::new("/d/x.log"));
         assert_eq!(log("logfile x.log\ndir /d"), Path::new("/d/x.log"));
@@ -713,7 +700,7 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_are_served_beyond_loopback_only_with_a_secret() {
+    fn peer_port_binds_beyond_loopback_only_with_a_cluster_secret() {
         let hosts = |text| {
             config(text)
                 .peer_bind
@@ -731,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn databases_in_which_only_owners_count_are_named_or_all() {
+    fn strict_databases_setting_accepts_a_list_or_all() {
         assert_eq!(config("").strict_databases, StrictDatabases::These(vec![]));
         assert_eq!(
             config("strict-databases 7 2 7").strict_databases,

@@ -1,4 +1,4 @@
-//! The types of single settings, made from canonical texts: the table has refused every other text before.
+//! The types of individual settings, parsed from canonical text that is already validated.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 pub struct Bind {
     /// An IP address or host name; `*` and `::*` of the directive are `0.0.0.0` and `::` here.
     pub host: String,
-    /// Whether the node starts although this machine has no such address.
+    /// Whether the node starts even if the address is unavailable.
     pub optional: bool,
 }
 
@@ -32,7 +32,6 @@ impl Bind {
         }
     }
 
-    /// Whether only this machine can reach it.
     pub fn is_loopback(&self) -> bool {
         is_loopback(&self.host)
     }
@@ -47,7 +46,6 @@ impl Secret {
         Secret(text)
     }
 
-    /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -66,7 +64,7 @@ pub enum Fsync {
     Always,
     /// Once a second.
     EverySecond,
-    /// When the operating system likes.
+    /// Left to the operating system.
     No,
 }
 
@@ -80,18 +78,17 @@ impl Fsync {
     }
 }
 
-/// How much is logged; each level includes those below it.
+/// The log levels, from most to least verbose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
     /// Everything, including what happens for each request.
     Debug,
     /// Details of background work.
     Verbose,
-    /// What an operator wants to know.
+    /// Normal operational events.
     Notice,
-    /// What an operator must know.
+    /// Problems that need an operator's attention.
     Warning,
-    /// Nothing at all.
     Nothing,
 }
 
@@ -107,14 +104,13 @@ impl LogLevel {
     }
 }
 
-/// The form of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// As Redis writes them.
+    /// Redis' log format.
     Plain,
-    /// A JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// Names and values, as Valkey writes them.
+    /// `name=value` pairs, as in Valkey.
     Logfmt,
 }
 
@@ -128,16 +124,15 @@ impl LogFormat {
     }
 }
 
-/// The supervisor that is told that the node is ready.
+/// The process supervisor to notify when the node is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Supervised {
-    /// Nobody.
     No,
     /// systemd, through `NOTIFY_SOCKET`.
     Systemd,
-    /// upstart, by stopping oneself.
+    /// Accepted for compatibility; upstart is not notified.
     Upstart,
-    /// The one that the environment names.
+    /// Detected from the environment.
     Auto,
 }
 
@@ -152,28 +147,26 @@ impl Supervised {
     }
 }
 
-/// How much may wait for a client of one class.
+/// The output buffer limits of one client class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutputLimit {
     /// Bytes at which the client is disconnected at once; 0: none.
     pub hard: u64,
     /// Bytes above which the client has `soft_for` to catch up; 0: none.
     pub soft: u64,
-    /// How long it may stay above `soft`.
+    /// How long the output buffer may exceed `soft`.
     pub soft_for: Duration,
 }
 
-/// Databases in which only owners count.
+/// The databases with strict quorums, in which stand-ins do not count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StrictDatabases {
-    /// Every one.
     All,
-    /// These; nearly always none. Ascending.
+    /// The listed databases, in ascending order; usually empty.
     These(Vec<u8>),
 }
 
 impl StrictDatabases {
-    /// Whether this database is one of them.
     pub fn contains(&self, db: u8) -> bool {
         match self {
             StrictDatabases::All => true,
@@ -182,7 +175,7 @@ impl StrictDatabases {
     }
 }
 
-/// Whether `host`, an address with or without brackets or a name, is this machine as seen from itself only.
+/// Returns whether `host` is `localhost` or a loopback address, with or without brackets.
 pub(super) fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost"

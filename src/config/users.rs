@@ -12,7 +12,7 @@ use crate::commands::acl::{Declared, User, is_word};
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
     pub(super) declared: Declared,
-    /// What the same lines mean under `acl-pubsub-default allchannels`, if that setting is absent.
+    /// The same users as parsed under `acl-pubsub-default allchannels`, if that setting is absent.
     pub(super) with_all_channels: Option<Declared>,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn read(
     })
 }
 
-/// The users of `user` lines.
+/// Parses the `user` statements of the configuration.
 fn from_statements(
     statements: &[Statement],
     config: &Config,
@@ -47,7 +47,7 @@ fn from_statements(
         }
         let mut words = statement.words.get(1..).unwrap_or_default().to_vec();
         if let [all] = &words[..] {
-            // `--user "name rule rule"`
+            // Split a single quoted argument, as in `--user "name rule rule"`.
             words = words::split(all).map_err(|why| statement.wrong(why))?;
         }
         let words: Vec<Bytes> = words.into_iter().map(Bytes::from).collect();
@@ -57,7 +57,7 @@ fn from_statements(
     Ok(users)
 }
 
-/// Adds the user of a name and its rules. The error shows no password.
+/// Parses a user name and its rules into `users`. Errors never contain a password.
 fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<(), String> {
     let (name, rules) = words
         .split_first()
@@ -75,7 +75,7 @@ fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<
     }
 }
 
-/// The users of an ACL file. The error names the file, and each wrong line with its cause.
+/// Reads an ACL file. The error lists each invalid line with its cause.
 pub fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
     let bytes = std::fs::read(path).map_err(|error| {
         format!(
@@ -86,9 +86,9 @@ pub fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
     parse(&bytes, &path.display().to_string(), all_channels)
 }
 
-/// The users in the content of the ACL file `file`.
+/// Parses the content of an ACL file. `file` names it in errors.
 pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, String> {
-    // Patterns are bytes, which need not be text.
+    // Key and channel patterns may contain arbitrary bytes.
     let is_text =
         str::from_utf8(bytes).is_ok() || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let bytes = if is_text {
@@ -124,14 +124,14 @@ pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, S
         + "WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
 }
 
-/// Replaces an ACL file, whole or not at all.
+/// Replaces an ACL file atomically.
 pub fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
     let mut content = lines(users)?.join(&b'\n');
     content.push(b'\n');
     rewrite::replace(path, &content).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The `user` lines of a configuration file.
+/// Formats `users` as the `user` lines of a configuration file.
 pub(super) fn statements(users: &Declared) -> Result<Vec<String>, String> {
     let statement = |line: Vec<u8>| {
         let line = String::from_utf8(line)
@@ -145,7 +145,7 @@ pub(super) fn statements(users: &Declared) -> Result<Vec<String>, String> {
     lines(users)?.into_iter().map(statement).collect()
 }
 
-/// A line for each user. Redis' format cannot say everything, and a line that means something else is not written.
+/// Formats one ACL line per user. Fails if a line would not parse back to the same user.
 fn lines(users: &Declared) -> Result<Vec<Vec<u8>>, String> {
     let line = |(name, user): (&Bytes, &User)| {
         let line = user.line(name);
@@ -170,7 +170,7 @@ mod tests {
         "user app on >sesame ~app:* +@all -migrate (%R~logs:* +get)\nuser default off\n";
 
     #[test]
-    fn a_file_means_the_same_however_an_editor_saved_it() {
+    fn acl_file_parsing_ignores_encoding_and_line_endings() {
         let clean = parse(CLEAN.as_bytes(), "f", false).unwrap();
         assert_eq!(clean.len(), 2);
         let wide = [0xfeff]
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wrong_line_is_named_and_no_password() {
+    fn acl_file_error_lists_every_invalid_line_without_passwords() {
         let error = parse(
             b"user a +nosuch\n\nuser b <sesame\nsesame\nuser c\nuser c\n",
             "users.acl",
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_that_would_be_read_as_another_is_not_written() {
+    fn acl_user_that_does_not_round_trip_is_not_written() {
         let user = User::new(false)
             .with(&["(~a) +get)".into()], false)
             .unwrap();

@@ -1,46 +1,40 @@
-//! Kinds of values: how words become the canonical text of a setting, and what is said when they do not.
-//! Texts of errors are those of Redis 7.2, which client test-suites compare.
+//! The value types of settings, and their parsing into canonical text. Error messages match Redis 7.2, because client test suites
+//! compare them.
 
 use super::special::WordsParser;
 use crate::base::num;
 
-/// What a setting's value is.
+/// The type of a setting's value.
 #[derive(Clone, Copy, Debug)]
 pub enum SettingKind {
     /// `yes` or `no`.
     Bool,
     /// A whole number, both bounds included.
     Int {
-        /// The least.
         min: i128,
-        /// The most.
         max: i128,
     },
     /// A whole number written in octal, from 0.
     Octal {
-        /// The most.
         max: u32,
     },
     /// Bytes, with Redis' units: `1k` is 1000, `1kb` is 1024, likewise `m mb g gb`.
     Bytes {
-        /// The least.
         min: i128,
-        /// The most.
         max: i128,
     },
     /// Bytes, or `N%` up to 100 %.
     BytesOrPercent,
     /// A TCP port from 0 to 65535, or `off`.
     PortOrOff,
-    /// One word of these.
+    /// One of the listed keywords.
     Choice(&'static [&'static str]),
-    /// Several words of these; the first stands for none.
+    /// Any combination of the listed keywords. The first keyword means no flags.
     Flags(&'static [&'static str]),
-    /// Any text.
     Text,
-    /// A path, kept absolute so that it means the same wherever it is read.
+    /// A path, stored as absolute so that it does not depend on the working directory.
     Path,
-    /// A list with a reader of its own.
+    /// A list with a custom parser.
     Words(WordsParser),
 }
 
@@ -50,8 +44,8 @@ impl SettingKind {
         matches!(self, SettingKind::Flags(_) | SettingKind::Words(_))
     }
 
-    /// The canonical text of `words`, as `CONFIG GET` prints it. `previous` is the setting's text until now: some lists
-    /// add to it. The error is Redis' text.
+    /// Parses `words` into the canonical text that `CONFIG GET` prints. Some lists extend the `previous` value. Errors match
+    /// those of Redis.
     pub fn read(&self, words: &[String], previous: &str) -> Result<String, String> {
         let word = match words {
             [word] => word.as_str(),
@@ -78,7 +72,7 @@ impl SettingKind {
         }
     }
 
-    /// The text as people write it: bytes with the largest unit that divides them, else as it is.
+    /// Formats a byte size with the largest unit that divides it. Other values are returned unchanged.
     pub fn readable(&self, text: &str) -> String {
         let SettingKind::Bytes { .. } = self else {
             return text.to_owned();
@@ -100,7 +94,7 @@ pub(super) fn integer(word: &str) -> Result<i128, String> {
         .ok_or_else(wrong)
 }
 
-/// Bytes with a unit; `None` if it is not that, or more than 64 bits.
+/// Parses a size with an optional unit. Returns `None` if it is invalid or exceeds 64 bits.
 pub(super) fn bytes(word: &str) -> Option<i128> {
     let digits = word.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = word.split_at_checked(digits)?;
@@ -114,7 +108,7 @@ pub(super) fn bytes(word: &str) -> Option<i128> {
         "gb" => 1 << 30,
         _ => return None,
     };
-    // No digits are a zero, as in Redis.
+    // A missing number means zero, as in Redis.
     let number = if number.is_empty() {
         0
     } else {
@@ -123,7 +117,7 @@ pub(super) fn bytes(word: &str) -> Option<i128> {
     number.checked_mul(factor).map(i128::from)
 }
 
-/// The word of `names` that `word` is, whatever its case.
+/// Returns the entry of `names` that equals `word`, ignoring case.
 pub(super) fn choose(names: &[&str], word: &str) -> Result<String, String> {
     match names.iter().find(|name| name.eq_ignore_ascii_case(word)) {
         Some(name) => Ok((*name).to_owned()),
@@ -196,7 +190,7 @@ fn read_flags(names: &[&str], words: &[String]) -> Result<String, String> {
 
 fn read_path(word: &str) -> Result<String, String> {
     let path = std::path::absolute(word).map_err(|error| error.to_string())?;
-    // Taken apart and put together again it has no slash at its end.
+    // Rebuilding the path from its components removes a trailing slash.
     let path: std::path::PathBuf = path.components().collect();
     path.into_os_string()
         .into_string()
@@ -213,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_take_the_units_of_redis() {
+    fn byte_sizes_accept_redis_units() {
         let kind = SettingKind::Bytes {
             min: 0,
             max: u64::MAX.into(),
@@ -243,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_out_of_bounds_name_the_bounds() {
+    fn out_of_range_error_states_the_bounds() {
         let kind = SettingKind::Int { min: 1, max: 65535 };
         assert_eq!(read(kind, "65535").as_deref(), Ok("65535"));
         for word in ["0", "-1", "65536"] {
@@ -263,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_a_choice_are_taken_in_any_case_and_kept_in_theirs() {
+    fn keyword_values_are_case_insensitive_and_normalized() {
         let kind = SettingKind::Choice(&["everysec", "always", "no"]);
         assert_eq!(read(kind, "Always").as_deref(), Ok("always"));
         let error = "argument(s) must be one of the following: everysec, always, no";
@@ -304,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_may_be_off_where_that_means_something() {
+    fn optional_port_accepts_a_number_or_off() {
         assert_eq!(read(SettingKind::PortOrOff, "OFF").as_deref(), Ok("off"));
         assert_eq!(read(SettingKind::PortOrOff, "9121").as_deref(), Ok("9121"));
         assert_eq!(
@@ -315,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn readable_bytes_read_back_as_themselves(bytes in any::<u64>(), shift in 0u32..40) {
+        fn formatted_byte_sizes_round_trip(bytes in any::<u64>(), shift in 0u32..40) {
             let kind = SettingKind::Bytes { min: 0, max: u64::MAX.into() };
             let text = (bytes >> shift << shift).to_string();
             prop_assert_eq!(read(kind, &kind.readable(&text)), Ok(text));

@@ -4,7 +4,7 @@
 use std::iter::Peekable;
 use std::str::Bytes;
 
-/// The words of a line. Errors say what is wrong with its quoting.
+/// Splits a line into words. Fails on unbalanced quotes or invalid UTF-8.
 pub(super) fn split(line: &str) -> Result<Vec<String>, &'static str> {
     let mut bytes = line.bytes().peekable();
     let mut words = Vec::new();
@@ -18,7 +18,7 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, &'static str> {
     }
 }
 
-/// A word as a line of a configuration file needs it: bare if it may be, else in double quotes.
+/// Double-quotes a word for a configuration file, if necessary.
 pub(super) fn quote(word: &str) -> String {
     let bare = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\'' | b'\\') || b >= 0x80;
     let readable = !word.starts_with('#') && !word.contains(char::REPLACEMENT_CHARACTER);
@@ -32,7 +32,7 @@ pub(super) fn quote(word: &str) -> String {
             '\n' => quoted.push_str("\\n"),
             '\r' => quoted.push_str("\\r"),
             '\t' => quoted.push_str("\\t"),
-            // Bare, it stands for bytes that are no text.
+            // The parser treats an unescaped U+FFFD as invalid UTF-8.
             char::REPLACEMENT_CHARACTER => quoted.push_str("\\xef\\xbf\\xbd"),
             c if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
             c => quoted.push(c),
@@ -46,7 +46,7 @@ fn is_blank(byte: &u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
 
-/// One word, from its first byte to the blank after it; `None` if its quotes do not balance.
+/// Reads one word. Returns `None` if its quotes are unbalanced.
 fn word(bytes: &mut Peekable<Bytes<'_>>) -> Option<Vec<u8>> {
     let mut word = Vec::new();
     while let Some(byte) = bytes.next_if(|byte| !is_blank(byte)) {
@@ -83,7 +83,7 @@ fn ends_here(bytes: &mut Peekable<Bytes<'_>>) -> bool {
     bytes.peek().is_none_or(is_blank)
 }
 
-/// What follows a backslash in double quotes. `\x` without two hexadecimal digits is an `x`, as in Redis.
+/// Decodes a backslash escape in double quotes. As in Redis, `\x` without two hexadecimal digits is an `x`.
 fn escape(bytes: &mut Peekable<Bytes<'_>>, word: &mut Vec<u8>) -> Option<()> {
     let byte = match bytes.next()? {
         b'n' => b'\n',

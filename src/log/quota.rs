@@ -1,5 +1,5 @@
-//! A rate limit for each logging call site. An error that occurs a thousand times a second is worth
-//! some lines, not a full disk. Dropped lines are counted, and the count is logged now and then.
+//! A rate limit per logging call site, so that a repeated error cannot fill the disk. The number of dropped lines is logged
+//! periodically.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ use tracing_subscriber::fmt::writer::OptionalWriter;
 
 use crate::metrics;
 
-/// So many lines of one place are written within this time.
+/// The maximum number of lines per call site in each `WITHIN` window.
 const MOST: u32 = 50;
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// The rate limiter. It stands before the output instead of being a filter, because the subscriber
-/// remembers that a filter refused an event and refuses the next one with it.
+/// The log rate limiter. It wraps the writer because, with a filter, the subscriber would remember a rejection and drop the next
+/// event too.
 #[derive(Debug)]
 pub struct Quota<W> {
     output: W,
@@ -39,7 +39,7 @@ impl Said {
         }
     }
 
-    /// Whether it may say one more.
+    /// Counts a line, and returns whether it is within the rate limit.
     fn more(&mut self, now: Instant) -> bool {
         if now.saturating_duration_since(self.since) >= WITHIN {
             *self = Said::nothing(now);
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_been_said_too_often_is_left_out_for_a_while() {
+    fn lines_over_the_rate_limit_are_dropped_until_the_next_window() {
         let start = Instant::now();
         let mut said = Said::nothing(start);
         assert_eq!(

@@ -1,14 +1,14 @@
-//! `bit`: operations on 32 bits, whose results are signed.
+//! The Lua `bit` library: 32-bit operations with signed results.
 
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::{Failure, library};
 
-/// A function of one number, and of two.
+/// Unary and binary bit operations.
 type One = fn(u32) -> u32;
 type Two = fn(u32, u32) -> u32;
 
-/// The functions of the library.
+/// Builds the function table of the `bit` library.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let one: [(&'static str, One); 3] = [
@@ -71,7 +71,7 @@ fn answer(bits: u32) -> Result<Vec<Value>, Failure> {
     Ok(vec![Value::Number(f64::from(bits as i32))])
 }
 
-/// An argument's lowest 32 bits, rounded to even as the trick does that the library is known for.
+/// Returns the low 32 bits of argument `at`, rounding half to even as LuaBitOp does.
 fn bits(name: &str, args: &MultiValue, at: usize) -> Result<u32, Failure> {
     match args.get(at).and_then(super::values::number) {
         Some(number) => Ok((number + 6_755_399_441_055_744.0).to_bits() as u32),

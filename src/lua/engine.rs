@@ -1,4 +1,4 @@
-//! The interpreter of a thread: made when first needed, kept for the next script, with what it has compiled.
+//! The per-thread Lua interpreter. It is created on first use, and reused together with its cache of compiled scripts.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -21,30 +21,30 @@ use crate::base::version;
 use crate::memory::{Growth, HEADROOM};
 use crate::resp::{Protocol, Reply};
 
-/// Bytes that an interpreter may take: more is "not enough memory" to its script.
+/// The memory limit of an interpreter, in bytes. Beyond it, the script fails with "not enough memory".
 const MEMORY: usize = if cfg!(test) { 32 } else { 512 } * 1024 * 1024;
-/// Bytes that an interpreter may always take more at once, so that small scripts run when no memory is free.
+/// An interpreter may always grow by this many bytes, so that small scripts run even when no memory is free.
 const LEAST_MORE: usize = 4 * 1024 * 1024;
-/// Bytes of scripts whose compiled form an interpreter keeps.
+/// The capacity of the compiled-script cache, in bytes of source text.
 const COMPILED: u64 = 8 * 1024 * 1024;
-/// After how many instructions a script's overseer is asked: a fraction of a millisecond.
+/// The number of Lua instructions between checks whether to stop the script: a fraction of a millisecond.
 const PACE: u32 = 10_000;
 
-/// What a script says that may call a command with thousands of arguments.
+/// A script whose source contains this word may call a command with thousands of arguments.
 const SPREADS: &[u8] = b"unpack";
 
-/// Bytes that an interpreter may keep between two scripts: the next one is to find nearly all of its memory free.
+/// An interpreter that holds more bytes than this after a script is discarded, so that the next script has nearly the full limit.
 const KEPT: usize = MEMORY / 8;
 
-/// What a script's instructions fail with once it is to end.
+/// The error that every instruction raises once a script is being aborted.
 const ENDED: &str = "Script must end";
 
 thread_local! {
-    /// Taken out while a script runs: one that runs meanwhile gets another.
+    /// Empty while a script runs, so that a nested run gets its own interpreter.
     static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
-/// Runs a script to its end and answers what its client is told.
+/// Runs a script to completion, and returns the reply for the client.
 pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
     with_engine(|engine| engine.run(run, host))
 }
@@ -52,7 +52,7 @@ pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
 /// Compiles a script.
 ///
 /// # Errors
-/// The compile error, in Redis' words.
+/// Returns the compile error with Redis' wording.
 pub fn check(program: &Program) -> Result<(), String> {
     let mut failed = Ok(());
     with_engine(|engine| {
@@ -62,10 +62,10 @@ pub fn check(program: &Program) -> Result<(), String> {
     failed
 }
 
-/// Loads a library and answers what it registers, in the order of the names.
+/// Loads a library, and returns the functions that it registers, sorted by name.
 ///
 /// # Errors
-/// What is wrong with it, as Redis says it; also that `overseer` has timed out.
+/// Returns Redis' error message if the library is invalid or `overseer` reports a timeout.
 pub fn load(
     program: &Program,
     overseer: Arc<dyn Overseer>,
@@ -105,7 +105,7 @@ fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
     reply
 }
 
-/// The interpreter itself has failed.
+/// Converts an internal interpreter error to an error reply.
 fn failed(error: &mlua::Error) -> Reply {
     let text = error.to_string();
     Reply::error(format!(
@@ -114,7 +114,7 @@ fn failed(error: &mlua::Error) -> Reply {
     ))
 }
 
-/// Why a script is ended.
+/// Why a script is aborted.
 #[derive(Clone, Copy)]
 enum Ending {
     Outgrown,
@@ -122,13 +122,13 @@ enum Ending {
     ByOverseer(&'static str),
 }
 
-/// What the interpreter's own checks know of the script that runs.
+/// The state that the instruction hook uses to decide whether to abort the running script.
 #[derive(Default)]
 struct Watch {
     overseer: RefCell<Option<Arc<dyn Overseer>>>,
-    /// Why it is to end: nothing it does about that helps.
+    /// Set once the script is being aborted. The script cannot catch the abort.
     ended: Cell<Option<Ending>>,
-    /// The interpreter's memory, and that of the script's draft.
+    /// Tracks the memory used by the interpreter and by the script's uncommitted writes.
     growth: RefCell<Option<Growth>>,
 }
 
@@ -160,7 +160,6 @@ impl Watch {
     }
 }
 
-/// An interpreter.
 struct Engine {
     lua: Lua,
     launch: Function,
@@ -168,10 +167,10 @@ struct Engine {
     compiled: Cache<Bytes, Compiled, BySize>,
     watch: Rc<Watch>,
     json: Json,
-    /// What the script speaks with commands.
+    /// The RESP version in which the script receives command replies.
     protocol: Rc<Cell<Protocol>>,
     native: Table,
-    /// Stands before a number of arguments and a list of them.
+    /// A marker argument that is followed by an argument count and a table of arguments.
     many: Table,
 }
 
@@ -184,9 +183,8 @@ struct Compiled {
 /// A compiled script or a loaded library.
 #[derive(Clone)]
 enum Made {
-    /// A script.
     Script(Function),
-    /// What a library has registered.
+    /// The functions that a library has registered.
     Library(Table),
 }
 
@@ -226,12 +224,12 @@ impl Engine {
         })
     }
 
-    /// What the text of a script, or of a library, has become.
+    /// Compiles a script or loads a library, unless it is cached.
     fn made(&mut self, program: &Program, is_library: bool) -> Result<Made, String> {
         if let Some(known) = self.compiled.get(&program.sha) {
             return Ok(known.made.clone());
         }
-        // The limit may still be that of the script before.
+        // Reset the memory limit, which may be left over from the previous script.
         let limited = self.lua.set_memory_limit(most_memory(&self.lua));
         limited.map_err(|error| format!("ERR {error}"))?;
         let code = program.text.get(program.code..).unwrap_or_default();
@@ -270,7 +268,7 @@ impl Engine {
         }
     }
 
-    /// What is called: a script, or the function of a library.
+    /// Returns the Lua function to call: the script body, or the named library function.
     fn called(&mut self, run: &ScriptInput) -> Result<Function, String> {
         match (
             self.made(run.program, run.function.is_some())?,
@@ -308,7 +306,8 @@ impl Engine {
                 host.note_outgrown();
                 Reply::error(OUTGROWN)
             }
-            // By its host, in a call: nothing of ours was interrupted, so the next script may have this interpreter.
+            // The host aborted the script inside `redis.call`. No internal code was interrupted, so the interpreter can be
+            // reused.
             Some(Ending::ByHost) => {
                 if check_every(&self.lua, &self.watch, PACE).is_ok() {
                     self.watch.ended.set(None);
@@ -328,7 +327,7 @@ impl Engine {
         host: &mut dyn ScriptHost,
     ) -> mlua::Result<Reply> {
         let (lua, watch) = (&self.lua, &self.watch);
-        // Each value that is made under a limit costs a protected call. The limit is for what scripts make.
+        // Under a memory limit, creating each value costs a protected call. Lift the limit while building KEYS and ARGV.
         lua.set_memory_limit(0)?;
         let (keys, args) = (strings(lua, run.keys)?, strings(lua, run.args)?);
         let (done, value): (bool, Value) = lua.scope(|scope| {
@@ -366,7 +365,7 @@ impl Engine {
         }
     }
 
-    /// `redis.call`; none if the script must end.
+    /// Implements `redis.call`. Returns `None` if the script must be aborted.
     fn call(
         &self,
         lua: &Lua,
@@ -378,12 +377,12 @@ impl Engine {
                 text.as_bytes(),
             ))))
         };
-        // Only the prelude has these tables: it asks whether a command may be called, or gives a list of arguments.
+        // Only the prelude can pass the marker tables: `native` requests an ACL check, and `many` precedes a table of arguments.
         let is =
             |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
         let (asks, args) = match args.make_contiguous() {
             [marker, count, Value::Table(list)] if is(marker, &self.many) => {
-                // One after the other: there may not be room for references to all of them either.
+                // Convert the arguments one at a time, because the Lua stack may not hold references to all of them.
                 let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
                 let asks = is(&given(1), &self.native);
                 let count = number(count).unwrap_or(0.0) as usize;
@@ -412,7 +411,7 @@ impl Engine {
             };
         }
         let called = match host.call(args) {
-            // One of the two may be an error, which has to be raised.
+            // Pick the reply for the script's protocol first, because it may be an error that must be raised.
             Called::Answered(Reply::ByProtocol(both)) => {
                 let [resp2, resp3] = *both;
                 Called::Answered(if self.protocol.get() == Protocol::Resp3 {
@@ -428,7 +427,7 @@ impl Engine {
                 Err(mlua::Error::external(Raised::Command(text)))
             }
             Called::Answered(reply) => {
-                // As above, where there is room for it whatever it becomes.
+                // If the converted reply is certain to fit, lift the memory limit to avoid a protected call per value.
                 let most = most_memory(lua);
                 let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
                 lua.set_memory_limit(if fits { 0 } else { most })?;
@@ -440,19 +439,19 @@ impl Engine {
         }
     }
 
-    /// Whether the next script may have this interpreter.
+    /// Returns whether the interpreter can be reused for the next script.
     fn is_clean(&self) -> bool {
         !self.watch.has_ended() && self.lua.used_memory() < KEPT.min(HEADROOM.limit() / 64)
     }
 }
 
-/// The interpreter's limit until the hook is next called: a single instruction may take any amount.
+/// Returns the memory limit until the next hook call. A hard limit is needed because one instruction can allocate any amount.
 fn most_memory(lua: &Lua) -> usize {
     let more = (HEADROOM.free() / 2).max(LEAST_MORE);
     MEMORY.min(lua.used_memory().saturating_add(more))
 }
 
-/// The hook: lets a script go on, or ends it.
+/// The instruction hook, which either continues or aborts the script.
 fn check_limits(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
     if !watch.must_end() {
         lua.set_memory_limit(most_memory(lua))?;
@@ -462,7 +461,7 @@ fn check_limits(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
     Err(mlua::Error::runtime(ENDED))
 }
 
-/// Has the hook called after so many instructions; coroutines that scripts make inherit it.
+/// Installs the hook to run every `instructions` instructions. Coroutines inherit it.
 fn check_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<()> {
     let watched = watch.clone();
     lua.set_global_hook(
@@ -471,12 +470,12 @@ fn check_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<
     )
 }
 
-/// From now on each instruction fails: a `pcall` in a loop would go on for ever otherwise.
+/// Makes every further instruction fail. Otherwise a `pcall` in a loop could catch the abort for ever.
 fn arm(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<()> {
     check_every(lua, watch, 1)
 }
 
-/// What a client is told of a script that failed: what it said, and where.
+/// Formats the error reply of a failed script, with its message and source location.
 fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
     let text = |table: &Table, name: &str| match table.raw_get(name) {
         Ok(Value::String(text)) => text.as_bytes().to_vec(),
@@ -484,7 +483,7 @@ fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
         _ => Vec::new(),
     };
     let Value::Table(table) = value else {
-        // Lua had no memory left for saying where.
+        // Lua had no memory left to record the error's location.
         let said = match value {
             Value::String(text) => text.to_string_lossy(),
             _ => "execution failure".to_owned(),
@@ -501,13 +500,13 @@ fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
     said.into()
 }
 
-/// What a script is called by: a function by its name.
+/// Returns the function's name, or the script's SHA-1.
 fn name<'r>(run: &'r ScriptInput) -> std::borrow::Cow<'r, str> {
     String::from_utf8_lossy(run.function.unwrap_or(&run.program.sha))
 }
 
-/// Compiles text; never what is compiled already. The collector stands still meanwhile: it may take the name of what is
-/// being compiled away (CVE-2025-49844, which is Lua's own).
+/// Compiles source text, and rejects bytecode. The garbage collector is paused because it could free the chunk name during
+/// parsing (CVE-2025-49844, a bug in Lua itself).
 fn compile(lua: &Lua, code: &[u8], name: &str) -> Result<Function, String> {
     lua.gc_stop();
     let made = lua
@@ -522,7 +521,7 @@ fn compile(lua: &Lua, code: &[u8], name: &str) -> Result<Function, String> {
     })
 }
 
-/// What the prelude builds on.
+/// Builds the table of Rust functions and constants that `prelude.lua` uses.
 fn native(
     lua: &Lua,
     json: &Json,
@@ -542,7 +541,7 @@ fn native(
     native.raw_set("version", version::redis_version())?;
     native.raw_set("version_number", version::redis_version_number())?;
     native.raw_set("is_7_2", version::is_7_2())?;
-    // Only this function of the library is kept.
+    // `clock` is the only function kept from the `os` library.
     let os: Table = lua.globals().raw_get("os")?;
     native.raw_set("clock", os.raw_get::<Function>("clock")?)?;
     os.clear()?;
@@ -619,7 +618,7 @@ fn log(level: i64, text: &mlua::LuaString) {
     }
 }
 
-/// An error as Lua would have it.
+/// Converts an error raised in Rust to the string or table that Lua code expects.
 fn reveal(lua: &Lua, what: Value) -> mlua::Result<Value> {
     let Value::Error(wrapped) = what else {
         return Ok(what);
@@ -640,7 +639,7 @@ fn reveal(lua: &Lua, what: Value) -> mlua::Result<Value> {
     }
 }
 
-/// Name and line of the text that called a function of ours; none if that is no text.
+/// Returns the source name and line of the caller of a Rust function, or `None` if the caller is not Lua code.
 pub(super) fn caller(lua: &Lua) -> Option<(String, usize)> {
     let found = lua.inspect_stack(1, |debug| {
         let name = debug.source().short_src.map(|name| name.into_owned());
@@ -649,7 +648,7 @@ pub(super) fn caller(lua: &Lua) -> Option<(String, usize)> {
     found.flatten()
 }
 
-/// Where the script is that has just failed: the innermost place in its own text.
+/// Returns the source name and line of the innermost stack frame in the failed script's own code.
 fn place(lua: &Lua) -> (Option<String>, Option<i64>) {
     const LEVELS: usize = 12;
     for level in 1..LEVELS {

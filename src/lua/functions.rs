@@ -1,4 +1,4 @@
-//! Libraries of functions: their first line, and what they register when they are loaded.
+//! Redis function libraries: their shebang line, and the functions that they register when loaded.
 
 use bytes::Bytes;
 use mlua::{Table, Value};
@@ -7,20 +7,17 @@ use super::program::{Permissions, Program};
 use crate::base::sha1::sha1_hex;
 use crate::resp::inline;
 
-/// A function as its library has registered it.
+/// A function registered by a library.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Function {
-    /// By which it is called.
     pub name: Bytes,
-    /// For people.
     pub description: Option<Bytes>,
-    /// Names of its flags, in Redis' order.
+    /// The function's flag names, in Redis' order.
     pub flags: Vec<&'static str>,
-    /// What it may do.
     pub permissions: Permissions,
 }
 
-/// The flags there are, in Redis' order.
+/// All function flags, in Redis' order.
 const FLAGS: [&str; 5] = [
     "no-writes",
     "allow-oom",
@@ -29,13 +26,13 @@ const FLAGS: [&str; 5] = [
     "allow-cross-slot-keys",
 ];
 
-/// What a name must be like.
+/// The error for an invalid library name.
 pub const BAD_NAME: &str = "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
-/// The name of a library and its text as a program.
+/// Parses a library's shebang line, and returns the library's name and program.
 ///
 /// # Errors
-/// Redis' own for what is wrong with its first line.
+/// Returns Redis' error message if the shebang line is invalid.
 pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     if !text.starts_with(b"#!") {
         return Err("ERR Missing library metadata".into());
@@ -88,7 +85,7 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     ))
 }
 
-/// Whether `name` is valid for a library or a function.
+/// Returns whether `name` is valid for a library or a function.
 pub fn is_name(name: &[u8]) -> bool {
     !name.is_empty()
         && name
@@ -96,7 +93,7 @@ pub fn is_name(name: &[u8]) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
 }
 
-/// What the prelude has collected: for each function its name, description and flags.
+/// Reads the name, description and flags of each registered function from a Lua table.
 pub(super) fn read_functions(registered: &Table) -> mlua::Result<Vec<Function>> {
     let text = |value: Value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),

@@ -1,8 +1,7 @@
-//! Fuzzing of scripts: texts for the decoders that they have, and values for every function that
-//! they can reach. Nothing of it may panic, hang, take unbounded memory, or be felt by the next
-//! script; and what was decoded must come back from what it is encoded to.
+//! Fuzzes the decoders and all other functions available to scripts. No input may panic, hang, use unbounded memory or affect the
+//! next script. Decoded values must round-trip through their encoder.
 //!
-//! `REDYNAMO_FUZZ=10000000 cargo test --release --lib lua::fuzz` makes up so many of each.
+//! `REDYNAMO_FUZZ=10000000 cargo test --release --lib lua::fuzz` sets the number of inputs per test.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +13,14 @@ use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
 use crate::base::rng::Rng;
 use crate::resp::{Arguments, Reply};
 
-/// How many of each where nobody says.
+/// The default number of inputs per test.
 const USUAL: u64 = 5_000;
-/// How many one script is fed with.
+/// The number of inputs per script run.
 const BATCH: u64 = 1_000;
 /// Longer than any batch takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Texts that decoders know, to be changed a little: JSON, then MessagePack, then what C would lay out.
+/// Seed inputs to mutate: JSON, MessagePack and packed C structs.
 const TEXTS: &[&[u8]] = &[
     br#"{"a":[1,-2.5e3,true,false,null,"\u00e9\ud83d\ude00\n\\"],"b":{"c":{}},"":[]}"#,
     br#"[[[[[[[["deep"]]]]]]]]"#,
@@ -51,7 +50,7 @@ const LAYOUT: &[&[u8]] = &[
     b"\0",
 ];
 
-/// Functions by their places; `base` are those without a library.
+/// The functions to fuzz, as `library.name`. `base` stands for the global functions.
 const FUNCTIONS: &str = "base.assert base.error base.getmetatable base.ipairs base.load base.loadstring \
     base.next base.pairs base.pcall base.rawequal base.rawget base.rawset base.select base.setmetatable \
     base.tonumber base.tostring base.type base.unpack base.xpcall string.byte string.char string.dump string.find \
@@ -139,7 +138,7 @@ impl Overseer for RunTimeout {
     }
 }
 
-/// Answers `next` with something made up, as long as there is some left, and everything else with its arguments.
+/// A script host that replies to the command `next` with a random input until none are left, and echoes all other commands.
 struct Inputs {
     rng: Rng,
     left: u64,
@@ -224,7 +223,7 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
             if answer == Reply::bulk("done") {
                 break;
             }
-            // A script that was led to keep too much ends, and another one goes on.
+            // A script may run out of memory. A new run then continues with the remaining inputs.
             let is_full =
                 matches!(&answer, Reply::Error(text) if text.ends_with(b"not enough memory"));
             assert!(
@@ -237,12 +236,12 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
 }
 
 #[test]
-fn decoders_take_whatever_comes() {
+fn lua_decoders_handle_random_data_without_crashing() {
     feed(DECODE, text_and_format);
 }
 
 #[test]
-fn functions_take_whatever_comes() {
+fn lua_functions_handle_random_arguments_without_affecting_later_scripts() {
     const SEEN: &str = "local seen = {} for place, name in ARGV[1]:gmatch '(%w+)%.([%w_]+)' do \
         local found = place == 'base' and _G or _G[place] seen[#seen + 1] = type(found[name]) end \
         return table.concat(seen, ' ') .. #string .. #redis .. ('x'):rep(3) .. cjson.encode({1.5, {a = 'b'}})";

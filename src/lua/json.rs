@@ -1,7 +1,7 @@
-//! `cjson`: encodes and decodes JSON with the results of Redis' library.
+//! The Lua `cjson` library, with the same output as in Redis.
 //!
-//! The order of an object's members is that of Lua's table, so it is that of Redis as well. Numbers are written with 14
-//! digits, and read as C does: also `0x10`, `inf` and `nan`, unless a script forbids it.
+//! Object members appear in Lua's table order, as in Redis. Numbers are written with 14 digits. They are parsed as in C,
+//! including `0x10`, `inf` and `nan` unless the script disables that.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use super::number::put_number;
 use super::{Failure, is_too_long, library};
 use crate::base::num::parse_f64;
 
-/// What scripts may set. It lasts until the script ends.
+/// The `cjson` options that a script can change. They last until the script ends.
 #[derive(Debug, Clone, Copy)]
 struct Settings {
     sparse_convert: bool,
@@ -48,7 +48,7 @@ const DEFAULT: Settings = Settings {
     mark_arrays: false,
 };
 
-/// Deepest nesting, whatever a script sets: each level takes room on the stack of the thread.
+/// The hard limit on nesting, regardless of the script's settings, because each level uses thread stack.
 const MAX_DEPTH: i64 = 200;
 
 /// The field of a metatable that makes a table an array even if it is empty, and the name of such a metatable in the registry.
@@ -66,7 +66,7 @@ impl Json {
         Ok(table)
     }
 
-    /// Forgets what a script has set.
+    /// Restores the default settings.
     pub(super) fn reset(&self) {
         self.0.set(None);
     }
@@ -81,7 +81,7 @@ impl Json {
         self.0.set(Some(settings));
     }
 
-    /// The functions of the library.
+    /// Builds the function table of the `cjson` library.
     pub(super) fn functions(&self, lua: &Lua) -> mlua::Result<Table> {
         let table = lua.create_table()?;
         let json = self.clone();
@@ -224,7 +224,7 @@ fn expected(name: &str, at: usize, what: &str, got: &Value) -> Failure {
     format!("bad argument #{at} to '{name}' ({what} expected, got {got})").into()
 }
 
-/// A setting that is on or off; none if it is only asked for.
+/// Parses the argument of an on/off setting. Returns `None` if the script only queries the setting.
 fn truth(value: Option<&Value>, name: &str) -> Result<Option<bool>, Failure> {
     match value {
         None | Some(Value::Nil) => Ok(None),
@@ -285,7 +285,7 @@ impl Writer {
             Value::Table(table) => self.table(table, depth.saturating_add(1))?,
             other => return Err(cannot(other, "type not supported")),
         }
-        // A table that holds itself several times grows without end long before it is too deep.
+        // A table that contains itself several times produces exponential output long before it reaches the depth limit.
         if is_too_long(self.out.len()) {
             Err("Cannot serialise, the text is too long".into())
         } else {
@@ -297,7 +297,7 @@ impl Writer {
         if depth > self.settings.encode_depth.min(MAX_DEPTH) {
             return Err(format!("Cannot serialise, excessive nesting ({depth})").into());
         }
-        // No metamethod may run here: it could encode in turn, without a bound on the depth.
+        // No metamethod may run here: it could call the encoder recursively and bypass the depth limit.
         let is_marked = match table.metatable() {
             Some(metatable) => {
                 metatable == self.array_metatable || metatable.raw_get::<bool>(ARRAY_MARK)?
@@ -349,7 +349,7 @@ impl Writer {
         Ok(())
     }
 
-    /// How many elements an array has; none for what is no array.
+    /// Returns the table's array length, or `None` if it is not an array.
     fn length(&self, table: &Table) -> Result<Option<i64>, Failure> {
         let mut highest = 0_i64;
         let mut count = 0_i64;
@@ -439,7 +439,7 @@ enum Token {
     Wrong(&'static str),
 }
 
-/// Reads a text. What lies behind its end reads as 0, as in C.
+/// A JSON parser. Bytes past the end of the input read as 0, like a C string's terminator.
 struct Reader<'a> {
     lua: &'a Lua,
     text: &'a [u8],
@@ -453,7 +453,7 @@ impl Reader<'_> {
         self.text.get(at).copied().unwrap_or(0)
     }
 
-    /// The next word, and where it begins.
+    /// Returns the offset and value of the next token.
     fn token(&mut self) -> (usize, Token) {
         while matches!(self.byte(self.at), b' ' | b'\t' | b'\n' | b'\r') {
             self.at += 1;
@@ -555,7 +555,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A letter that is written as one code, or as a pair of them.
+    /// Decodes a `\u` escape or a surrogate pair.
     fn unicode(&mut self) -> Option<char> {
         let code = |at: usize| {
             let digits = self.text.get(at..at.checked_add(4)?)?;
@@ -676,7 +676,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether C reads a number that JSON has not.
+/// Returns whether the number uses syntax that C accepts and JSON does not.
 fn is_no_json(text: &[u8]) -> bool {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     match digits {
@@ -686,7 +686,7 @@ fn is_no_json(text: &[u8]) -> bool {
     }
 }
 
-/// The longest number that `text` begins with, as C's `strtod` finds it, and its length.
+/// Parses the longest numeric prefix of `text` like C's `strtod`, and returns its value and length.
 fn longest_number(text: &[u8]) -> Option<(f64, usize)> {
     let signed = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let rest = text.get(signed..)?;

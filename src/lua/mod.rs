@@ -1,10 +1,10 @@
-//! Scripts in Lua 5.1, as Redis runs them: an interpreter with Redis' libraries and nothing of the system.
+//! Runs Lua 5.1 scripts as Redis does: with Redis' libraries and without access to the operating system.
 //!
-//! What a script does to keys is its [`ScriptHost`]'s business: this room knows replies and arguments, neither commands nor rows.
-//! `prelude.lua` builds what a script sees. Each thread that runs scripts has an interpreter of its own, which keeps what it
-//! has compiled; one in which a script was ended, or left something behind, is thrown away.
+//! A [`ScriptHost`] executes the commands that a script calls; this module handles only arguments and replies. `prelude.lua`
+//! builds the sandbox. Each thread has its own interpreter, which caches compiled scripts. An interpreter is discarded if a
+//! script was interrupted in it or left too much memory in use.
 //!
-//! Deliberately absent: files, the system, the time of day, compiled code as input, and the debugger.
+//! Scripts have no access to files, the operating system, the time of day, bytecode loading or the debugger.
 
 mod bits;
 mod engine;
@@ -27,13 +27,13 @@ pub use self::program::{Permissions, Program};
 use crate::memory::HEADROOM;
 use crate::resp::{Arguments, Reply};
 
-/// Longest text that a library makes: as long as a string may be.
+/// The maximum output of a library function, equal to the maximum length of a string value.
 const MAX_TEXT: usize = 512 * 1024 * 1024;
 
-/// The reply of a script that was ended for its memory.
+/// The reply of a script that was aborted for using too much memory.
 pub const OUTGROWN: &str = "OOM Script ended: it needs more memory than 'maxmemory' leaves.";
 
-/// Whether a library must give up a text of this length, which becomes a string of the script's as well.
+/// Returns whether output of this size exceeds the limit, or leaves no memory for its copy as a Lua string.
 fn is_too_long(bytes: usize) -> bool {
     bytes > MAX_TEXT || HEADROOM.check(bytes).is_err()
 }
@@ -43,36 +43,33 @@ pub trait ScriptHost {
     /// Runs a command.
     fn call(&mut self, args: Arguments) -> Called;
 
-    /// Whether the script's user may run a command; none if there is no such command.
+    /// Returns whether the script's user may run a command, or `None` for an unknown command.
     fn may_call(&mut self, args: &Arguments) -> Option<bool>;
 
-    /// Called when the script was ended for its memory, for a host that then discards its writes.
+    /// Called when the script was aborted for using too much memory, so that the host can discard its writes.
     fn note_outgrown(&mut self) {}
 }
 
-/// What became of a script's command.
+/// The result of a command that a script called.
 pub enum Called {
-    /// Its reply.
     Answered(Reply),
-    /// The script must end here, whatever it would do about an error: its host knows why.
+    /// The host aborts the script. The script cannot catch this.
     Ended,
 }
 
 /// Decides when a running script must be stopped.
 pub trait Overseer: Send + Sync {
-    /// Asked every millisecond or so while a script runs: why it must end, if it must.
+    /// Returns the reason to abort the script, if any. Polled about once per millisecond.
     fn must_end(&self) -> Option<&'static str>;
 }
 
-/// What is to be run, and on what.
+/// A script or function to run, with its keys and arguments.
 pub struct ScriptInput<'a> {
     /// The script, or the library of a function.
     pub program: &'a Program,
-    /// The function's name, if it is one.
+    /// The library function to call, or `None` for a plain script.
     pub function: Option<&'a bytes::Bytes>,
-    /// What it finds in KEYS.
     pub keys: &'a [bytes::Bytes],
-    /// What it finds in ARGV.
     pub args: &'a [bytes::Bytes],
     /// Decides when the script must be stopped.
     pub overseer: Arc<dyn Overseer>,
@@ -104,18 +101,18 @@ impl From<mlua::Error> for Failure {
     }
 }
 
-/// An error on its way through Lua, until it is caught.
+/// An error raised in Rust that propagates through Lua code.
 #[derive(Debug, thiserror::Error)]
 enum Raised {
-    /// A string, with the place where it happened.
+    /// A message with its source location. The script catches it as a string.
     #[error("{0}")]
     Text(String),
-    /// The error of a command: a table.
+    /// A command's error reply. The script catches it as a table.
     #[error("{}", String::from_utf8_lossy(.0))]
     Command(bytes::Bytes),
 }
 
-/// Adds a function to a library. Its errors look as if it were written in C.
+/// Registers a Rust function in a library table. Its errors are formatted like those of a Lua C function.
 fn library(
     lua: &Lua,
     table: &Table,
@@ -128,7 +125,7 @@ fn library(
         Err(Failure::Message(text)) => {
             let text = match engine::caller(lua) {
                 Some((source, line)) => format!("{source}:{line}: {text}"),
-                // Called by no text, a function has no name.
+                // Lua reports the function's name as '?' if the caller is not Lua code.
                 None => text.replacen(&named, "to '?'", 1),
             };
             Err(mlua::Error::external(Raised::Text(text)))

@@ -1,17 +1,17 @@
-//! `cmsgpack`, byte for byte as Redis' packs and unpacks.
+//! The Lua `cmsgpack` library, byte-compatible with Redis.
 
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::{Failure, is_too_long, library};
 
-/// Deeper tables are packed as nothing: so tables that hold themselves come to an end.
+/// Tables nested deeper than this are packed as nil, so that packing a cyclic table terminates.
 const MAX_NESTING: usize = 16;
-/// Most values that one call may answer: they stand on Lua's stack.
+/// The maximum number of values that one call returns. They must fit on the Lua stack.
 const MAX_RESULTS: usize = 7_000;
-/// Deepest nesting that is unpacked: each level takes room on the stack of the thread.
+/// The maximum nesting depth for unpacking, because each level uses thread stack.
 const MAX_DEPTH: usize = 200;
 
-/// The functions of the library.
+/// Builds the function table of the `cmsgpack` library.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     library(lua, &table, "pack", |lua, args| {
@@ -74,7 +74,7 @@ fn whole(args: &MultiValue, at: usize, name: &str) -> Result<Option<i64>, Failur
     }
 }
 
-/// So many values from an offset on; before them the offset of the next, -1 at the end.
+/// Unpacks up to `limit` values from `offset`. Returns the next offset (-1 at the end), followed by the values.
 fn unpack_some(
     lua: &Lua,
     name: &str,
@@ -111,7 +111,8 @@ fn unpack_some(
     Ok(values)
 }
 
-/// At most so many values; with them how many bytes they took. More are an error if `too_many` says something.
+/// Unpacks up to `most` values, and returns them with the number of bytes read. Leftover input fails with the message `too_many`,
+/// unless that is empty.
 fn unpack_all(
     lua: &Lua,
     text: &[u8],
@@ -153,7 +154,7 @@ fn pack(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
     }
 }
 
-/// Numbers that are whole, as C finds it: what does not fit 64 bits is none.
+/// Packs a number as an integer if it is integral and fits 64 bits, and otherwise as a float.
 fn pack_number(number: f64, out: &mut Vec<u8>) {
     let whole = number as i64;
     if number.is_finite() && whole as f64 == number && number.abs() < 9.3e18 && whole != i64::MAX {
@@ -201,7 +202,8 @@ fn pack_integer(value: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// A length: within the mark if it is below a bound, else behind the mark for one (where there is one), two or four bytes.
+/// Packs a length. A length under `below` goes into the type byte `mark`. Others follow one of `marks`, the type bytes for
+/// lengths of one (optional), two and four bytes.
 fn pack_length(
     length: usize,
     (mark, below): (u8, usize),
@@ -252,7 +254,7 @@ fn pack_table(table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<(), Fail
     Ok(())
 }
 
-/// Reads packed values.
+/// A MessagePack decoder.
 struct Reader<'a> {
     lua: &'a Lua,
     text: &'a [u8],
@@ -271,7 +273,7 @@ impl Reader<'_> {
         self.take(N)?.try_into().map_err(|_| MISSING.into())
     }
 
-    /// A length of so many bytes.
+    /// Reads a big-endian length that is `bytes` bytes wide.
     fn length(&mut self, bytes: usize) -> Result<usize, Failure> {
         Ok(self
             .take(bytes)?

@@ -1,6 +1,6 @@
-//! Numbers as C's `%.14g` prints them, which is how Lua and its libraries do.
+//! Formats numbers like C's `%.14g`, as Lua and its libraries do.
 
-/// Appends `value`, which is finite, with so many significant digits at most.
+/// Appends the finite number `value` with at most `digits` significant digits.
 pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {
     if value.fract() == 0.0
         && value.abs() < 10f64.powi(digits.min(15) as i32)
@@ -21,7 +21,7 @@ pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {
     out.extend(trimmed(&format!("{value:.decimals$}")).bytes());
 }
 
-/// Without zeros at the end of a fraction.
+/// Removes trailing zeros after the decimal point.
 fn trimmed(text: &str) -> &str {
     if text.contains('.') {
         text.trim_end_matches('0').trim_end_matches('.')

@@ -1,7 +1,7 @@
--- What a script finds around it, and what it must not touch. Runs once in each interpreter, before anything else.
+-- Builds the sandbox in which scripts run. Runs once in each interpreter, before any script.
 --
--- Every table that a script can reach and that outlives it is seen through an empty one: reading falls through, writing is
--- refused. Errors of functions that are written in Rust are values of their own until somebody catches them: see `reveal`.
+-- Scripts access every shared table through an empty proxy table, which forwards reads and rejects writes.
+-- An error raised in Rust is an opaque value until it is caught: see `reveal`.
 
 local native = ...
 local error, getmetatable, load, loadstring, next = error, getmetatable, load, loadstring, next
@@ -11,7 +11,7 @@ local floor, sub = math.floor, string.sub
 
 local READONLY = 'Attempt to modify a readonly table'
 
--- From what scripts see of a table to the table, and to what they see of its metatable.
+-- Map each proxy to the real table, and to the metatable that scripts see.
 local inner, shown = {}, {}
 
 local function refuse() error(READONLY, 2) end
@@ -33,7 +33,7 @@ local function json(functions) return with({ null = native.null, _NAME = 'cjson'
 local cjson = json(native.json)
 if native.is_7_2 then cjson.decode_array_with_array_mt = nil end
 guard({ __is_cjson_array = true }, native.json_array)
--- Another one, with settings of its own.
+-- Creates a `cjson` instance with its own settings.
 function cjson.new() return json(native.new_json()) end
 local cmsgpack = with({
   _NAME = 'cmsgpack', _VERSION = 'lua-cmsgpack 0.4.0', _COPYRIGHT = 'Copyright (C) 2012, Redis Ltd.',
@@ -43,7 +43,7 @@ local struct, bit = native.struct, native.bit
 
 -- Commands ------------------------------------------------------------------------------------------------------------
 
--- What an error is to whoever catches it: a string, or the table that an error of a command is.
+-- Converts a caught error to a string, or to a table if it is a command's error.
 local reveal = native.reveal
 
 local function problem(text) return { err = 'ERR ' .. text } end
@@ -54,8 +54,8 @@ local redis = {
   REDIS_VERSION = native.version, REDIS_VERSION_NUM = native.version_number,
 }
 
--- `redis.call` is another function for each script. Written in Rust, it has no room for more than some 8,000 arguments: a script that
--- may give it as many calls it by way of this one, which makes a list of them. To a tail call, that costs the place of an error.
+-- `redis.call` is a Rust function, created per script, that takes at most about 8,000 arguments. A script that may pass that many
+-- uses this wrapper, which passes them as a table. If the script tail-calls the wrapper, errors lose their source location.
 local run
 local function call_with_many(...)
   local count = select('#', ...)
@@ -74,7 +74,7 @@ function redis.setresp(...)
   if not native.speak(tonumber((...))) then error(problem 'RESP version must be 2 or 3.', 0) end
 end
 
--- The code of an error is its first word: where there is one word only, the code is ERR.
+-- An error's code is its first word. A one-word message gets the code ERR.
 function redis.error_reply(...)
   local text = ...
   if select('#', ...) ~= 1 or type(text) ~= 'string' then return problem 'wrong number or type of arguments' end
@@ -94,7 +94,7 @@ function redis.sha1hex(...)
   return native.sha1hex((...))
 end
 
--- What is replicated is what the script changed, never the script: there is nothing to choose.
+-- Has no effect, because a script's changes are always replicated, and never the script itself.
 function redis.set_repl(...)
   if select('#', ...) ~= 1 then error(problem 'redis.set_repl() requires one argument.', 0) end
   local flags = tonumber((...)) or 0
@@ -120,7 +120,7 @@ function redis.log(...)
   native.log(level, table.concat(words, ' '))
 end
 
--- Lua's own, as far as scripts may have it ----------------------------------------------------------------------------
+-- The permitted parts of Lua's standard library -----------------------------------------------------------------------
 
 local globals = {}
 for _, name in ipairs {
@@ -140,7 +140,7 @@ end
 
 local math, string = copy(math), copy(string)
 
--- The generator of Redis, so that a seed gives the same numbers.
+-- Uses Redis' generator, so that a seed yields the same sequence.
 function math.random(...)
   local r, count, low, high = native.random(), select('#', ...), ...
   if count == 0 then return r end
@@ -159,18 +159,18 @@ function math.randomseed(seed)
   native.seed(tonumber(seed) or error("bad argument #1 to 'randomseed' (number expected, got " .. type(seed) .. ')', 2))
 end
 
--- An error that is a table, as those of commands are, is caught as its text.
+-- An error table, such as a command's error, is caught as its message.
 local function caught(done, what, ...)
   if done then return done, what, ... end
   what = reveal(what)
-  -- Looked up as it is: the table may be one that objects to being asked.
+  -- Use `rawget`, because the table's `__index` may raise an error.
   local text = type(what) == 'table' and rawget(what, 'err')
   if type(text) == 'string' then what = text end
   return false, what
 end
 function globals.pcall(...) return caught(pcall(...)) end
 
--- A script that must end does not get to handle that: no hook is called while an error of a hook is handled.
+-- Skip the handler if the script is being aborted: hooks do not run while a hook's error is handled.
 function globals.xpcall(call, handler)
   return xpcall(call, function(what)
     if native.ended() then return what end
@@ -184,18 +184,18 @@ local function resumed(done, what, ...)
   return false, reveal(what)
 end
 
--- What a function of Lua's own says of its arguments, as if the script itself had called it.
+-- Raises a built-in function's error as if the script had called that function directly.
 local gsub = string.gsub
 local function told(name, done, what, ...)
   if done then return what, ... end
   if type(what) == 'string' then what = gsub(what, "'%?'", "'" .. name .. "'", 1) end
-  -- Above are the places of two calls of which nothing is left, then that of the script.
+  -- Level 4 skips this function and two tail calls, and points at the script.
   error(what, 4)
 end
 local function tell(name, call, ...) return told(name, pcall(call, ...)) end
 
--- Lua matches a pattern by a function that calls itself for each of its repetitions, as deep as the thread's stack is: a
--- long one would end the process.
+-- Lua's pattern matcher recurses for each quantifier without a depth limit, so a long pattern would overflow the thread's stack
+-- and crash the process.
 local function is_deep(pattern) return select(2, gsub(pattern, '[*+?-]', '')) > 1000 end
 for _, name in ipairs { 'find', 'match', 'gmatch', 'gsub' } do
   local call = string[name]
@@ -209,7 +209,7 @@ for _, name in ipairs { 'find', 'match', 'gmatch', 'gsub' } do
   end
 end
 
--- What takes long in one step cannot be ended: also nothing, ever so often.
+-- A built-in call cannot be interrupted, so bound its work, even for repeating the empty string.
 local repeated = string.rep
 function string.rep(...)
   local text, count = ...
@@ -218,10 +218,10 @@ function string.rep(...)
   return repeated(text, text == '' and 0 or count)
 end
 
--- Nor what goes through a list: one that is nearly all holes may seem longer than any that there is memory for.
+-- Table functions cannot be interrupted either, and a sparse table can report a huge length.
 local MOST = 2^25
 local function is_long(list, from) return #list > MOST or type(from) == 'number' and #list - from > MOST end
--- How many arguments each has, if not one more of this type.
+-- For each function: its usual argument count, and the type of its second argument in the longer form.
 local LISTED = {
   insert = { 2, 'number' }, remove = { 1, 'number' }, sort = { 1, 'function' }, foreachi = { 0, 'function' },
 }
@@ -244,9 +244,9 @@ function table.foreach(...)
 end
 getmetatable('').__index = string
 
--- Lua's own checks the range by an overflow that compilers may take for impossible (CVE-2025-46817): so it gets none that could.
+-- Lua's `unpack` checks its range by an overflow that compilers may optimize away (CVE-2025-46817), so check the range here.
 local spread = unpack
--- As many values as a function written in C may have, its arguments among them.
+-- The stack limit of a C function, including its arguments.
 local ROOM = 8000
 function globals.unpack(...)
   local list, from, to = ...
@@ -275,7 +275,7 @@ function globals.setmetatable(table, metatable)
   return setmetatable(table, metatable)
 end
 
--- What is seen through an empty table is listed through it, too, and never handed out.
+-- Iterating a proxy iterates the real table without exposing it.
 function globals.next(...)
   local table, key = ...
   if inner[table] then return next(inner[table], key) end
@@ -295,7 +295,7 @@ function globals.rawset(table, key, value)
   return rawset(table, key, value)
 end
 
--- The collector goes on whatever a script says: it must not stand still for the next one.
+-- Scripts cannot stop the garbage collector, because that would affect the next script.
 function globals.collectgarbage(what)
   if what == nil or what == 'collect' or what == 'step' then
     collectgarbage(what or 'collect')
@@ -304,7 +304,7 @@ function globals.collectgarbage(what)
   return what == 'count' and collectgarbage 'count' or 0
 end
 
--- Only text: what was compiled elsewhere is not checked by anybody.
+-- Accept only source text, because Lua does not verify bytecode.
 local function compiled(name, call, text, ...)
   if type(text) == 'string' and sub(text, 1, 1) == '\27' then return nil, 'attempt to load a binary chunk' end
   local made, why = native.compile(text, name)
@@ -349,7 +349,7 @@ end })
 
 -- Functions -----------------------------------------------------------------------------------------------------------
 
--- While a library is loaded it sees `redis` only, and of that little; its functions see what scripts see.
+-- While a library loads, it sees only a subset of `redis`. Its functions run in the normal script environment.
 local loading
 local library_redis = {
   log = redis.log, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
@@ -426,7 +426,7 @@ function library_redis.register_function(...)
   loading[#loading + 1] = entry
 end
 
--- Runs a library: what it has registered, in order and by name, or why it could not.
+-- Runs a library, and returns its registered functions (in order and by name) or an error.
 local function load_library(body)
   local seen = { __index = library_globals, __newindex = refuse }
   local surroundings = setmetatable({}, seen)
@@ -443,7 +443,7 @@ end
 
 -- Running -------------------------------------------------------------------------------------------------------------
 
--- What a script failed with, as a table that says where.
+-- Converts a script's error to a table with its source location.
 local function report(what)
   what = reveal(what)
   if type(what) ~= 'table' then what = { err = 'ERR ' .. tostring(what) } end
@@ -452,8 +452,8 @@ local function report(what)
   return what
 end
 
--- Runs `body` as a script with its keys and arguments: whether it came to its end, and with what. A function of a library is
--- given them.
+-- Runs `body` with its keys and arguments, and returns a success flag and the result. A library function receives the keys and
+-- arguments as parameters.
 local function launch(body, call, keys, arguments, is_function, may_give_many)
   run = call
   redis.call = may_give_many and call_with_many or call
@@ -465,10 +465,10 @@ local function launch(body, call, keys, arguments, is_function, may_give_many)
   setfenv(body, environment)
   return xpcall(body, report)
 end
--- By this name Redis has it among what scripts see.
+-- Redis exposes its error handler to scripts under this name.
 globals.__redis__err__handler = report
 
--- Each error takes its interpreter a look through all of these, for names of functions that nobody is told.
+-- Empty the real globals: every error would search them for function names, for a traceback that is never shown.
 setfenv(0, {})
 
 return launch, load_library

@@ -1,34 +1,30 @@
-//! A script's text and what its first line says of it.
+//! A script's source text and the flags in its shebang line.
 
 use bytes::Bytes;
 
 use crate::base::sha1::sha1_hex;
 use crate::resp::inline;
 
-/// What a script may do, and what it may not.
+/// The flags that control what a script may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Permissions {
-    /// It says so itself, in its first line: the rules are stricter.
+    /// Whether the script declares its flags in a shebang line, which makes the checks stricter.
     pub declared: bool,
-    /// `no-writes`
     pub no_writes: bool,
-    /// `allow-oom`
     pub allow_oom: bool,
-    /// `no-cluster`
     pub no_cluster: bool,
-    /// `allow-cross-slot-keys`
     pub allow_cross_slot: bool,
 }
 
 impl Permissions {
-    /// Takes a flag by its name; false if there is none of that name.
+    /// Sets a flag by name. Returns false for an unknown flag.
     pub fn take(&mut self, flag: &[u8]) -> bool {
         match flag {
             b"no-writes" => self.no_writes = true,
             b"allow-oom" => self.allow_oom = true,
             b"no-cluster" => self.no_cluster = true,
             b"allow-cross-slot-keys" => self.allow_cross_slot = true,
-            // No node here is the replica of a master.
+            // Accepted and ignored, because there is no master-replica replication between nodes.
             b"allow-stale" => {}
             _ => return false,
         }
@@ -36,24 +32,22 @@ impl Permissions {
     }
 }
 
-/// A script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
-    /// The SHA-1 of its text, by which it is called.
+    /// The SHA-1 of the source text, as used by EVALSHA.
     pub sha: Bytes,
-    /// All of it.
+    /// The source text, including the shebang line.
     pub text: Bytes,
-    /// Where its code begins: behind the first line if that is a shebang, whose end is kept for the numbers of lines.
+    /// The offset of the code after any shebang. The shebang's newline is kept so that line numbers stay correct.
     pub code: usize,
-    /// What it may do.
     pub permissions: Permissions,
 }
 
 impl Program {
-    /// Reads a script's first line.
+    /// Parses the script's shebang line, if any, and computes its SHA-1.
     ///
     /// # Errors
-    /// Redis' own for what is wrong with it.
+    /// Returns Redis' error message if the shebang line is invalid.
     pub fn new(text: Bytes) -> Result<Program, String> {
         let (code, permissions) = if text.starts_with(b"#!") {
             read_shebang(&text)?
@@ -119,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_says_what_a_script_may_do() {
+    fn shebang_flags_are_parsed_and_invalid_shebangs_are_rejected() {
         let program = Program::new("#!lua flags=no-writes,allow-stale\nreturn 1".into()).unwrap();
         assert_eq!(program.code, 33);
         assert!(

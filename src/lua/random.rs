@@ -1,8 +1,8 @@
-//! The numbers of `math.random`: the generator of POSIX' `lrand48`, so that a seed gives what it gives in Redis.
+//! The generator behind `math.random`. It is POSIX `lrand48`, so a seed yields the same sequence as in Redis.
 
 use std::cell::Cell;
 
-/// A generator of 48 bits.
+/// A 48-bit linear congruential generator.
 #[derive(Debug)]
 pub(super) struct Random(Cell<u64>);
 
@@ -20,7 +20,7 @@ impl Random {
         self.0.set(u64::from(seed as u32) << 16 | 0x330E);
     }
 
-    /// The next number, from 0 to 1, without 1.
+    /// Returns the next number in `[0, 1)`.
     pub(super) fn next(&self) -> f64 {
         let next = self.0.get().wrapping_mul(0x5_DEEC_E66D).wrapping_add(0xB) & MASK;
         self.0.set(next);

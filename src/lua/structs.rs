@@ -1,22 +1,22 @@
-//! `struct`: numbers and strings laid out as C lays them out.
+//! The Lua `struct` library: packs numbers and strings in C's binary layout.
 
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::{Failure, is_too_long, library};
 
-/// Largest integer, in bytes; those beyond eight are zeros.
+/// The maximum integer width in bytes. Bytes beyond the eighth are zero.
 const MAX_INTEGER: usize = 32;
-/// Most values that one call may answer: they stand on Lua's stack.
+/// The maximum number of values that one call returns. They must fit on the Lua stack.
 const MAX_RESULTS: usize = 7_000;
 
-/// How what follows is laid out.
+/// The byte order and alignment of the following fields.
 #[derive(Clone, Copy)]
 struct Layout {
     big: bool,
     align: usize,
 }
 
-/// What a letter of a format asks for.
+/// The field type that a format character selects.
 enum Field {
     Integer {
         signed: bool,
@@ -26,11 +26,11 @@ enum Field {
     Skip,
     Chars,
     Text,
-    /// It only changed the layout.
+    /// A format character that only changes the byte order or alignment.
     Nothing,
 }
 
-/// A format being read.
+/// A parser for format strings.
 struct Format<'a> {
     text: &'a [u8],
     at: usize,
@@ -69,7 +69,7 @@ impl Format<'_> {
         Ok(if count == 0 { otherwise } else { value })
     }
 
-    /// The next field, its size, and how many bytes are left out before it where `position` bytes are behind.
+    /// Returns the next field, its size, and the padding that it needs at byte offset `position`.
     fn next(
         &mut self,
         name: &str,
@@ -108,7 +108,7 @@ impl Format<'_> {
         let skipped = match field {
             Field::Chars => 0,
             _ if bound == 0 => 0,
-            // As C does it, also where the size is no power of two.
+            // Matches the C library's padding, even if the size is not a power of two.
             _ => bound.wrapping_sub(position & (bound - 1)) & (bound - 1),
         };
         Ok(Some((field, size, skipped)))
@@ -138,7 +138,7 @@ impl Format<'_> {
     }
 }
 
-/// The functions of the library.
+/// Builds the function table of the `struct` library.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     library(lua, &table, "pack", pack)?;

@@ -1,4 +1,4 @@
-//! Scripts without a store: what they see, what they answer, and what they cannot do.
+//! Tests of the script environment, return values and sandbox, without a store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
 use crate::resp::{Arguments, Reply};
 
-/// Answers with the command's arguments, or with an error.
+/// A script host that echoes a command's arguments, or returns a fixed reply for a few command names.
 struct Echo;
 
 impl ScriptHost for Echo {
@@ -68,7 +68,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn a_script_sees_its_keys_and_answers() {
+fn a_script_reads_keys_and_argv_calls_commands_and_returns_values() {
     assert_eq!(answer("return {KEYS[1], ARGV[2], 3.99, true, false}"), {
         Reply::Array(vec![
             Reply::bulk("k"),
@@ -96,7 +96,7 @@ fn a_script_sees_its_keys_and_answers() {
 }
 
 #[test]
-fn errors_say_where_they_came_from() {
+fn script_errors_include_the_sha_and_line_number() {
     let name = |text: &str| crate::base::sha1::sha1_hex(text.as_bytes());
     for (text, said, line) in [
         ("return redis.call('fail')", "WRONGTYPE no", 1),
@@ -139,7 +139,7 @@ fn errors_say_where_they_came_from() {
 }
 
 #[test]
-fn nothing_that_outlives_a_script_can_be_changed() {
+fn globals_and_library_tables_are_read_only() {
     for text in [
         "x = 1",
         "KEYS = 1",
@@ -169,7 +169,7 @@ fn nothing_that_outlives_a_script_can_be_changed() {
 }
 
 #[test]
-fn there_is_no_way_out() {
+fn the_sandbox_blocks_system_libraries_and_bytecode() {
     for name in [
         "io", "debug", "package", "require", "module", "dofile", "loadfile", "print", "newproxy",
         "getfenv", "setfenv",
@@ -194,9 +194,9 @@ fn there_is_no_way_out() {
     assert!(refusal("return loadstring('x = 1')()").contains("readonly"));
 }
 
-/// As many as Redis' copy of Lua has room for, and no more.
+/// The argument limit equals the stack limit of the Lua in Redis.
 #[test]
-fn a_command_may_have_as_many_arguments_as_unpack_answers() {
+fn redis_call_accepts_as_many_arguments_as_unpack_can_return() {
     for element in ["at", "'word ' .. at"] {
         let list = format!("local list = {{}} for at = 1, 8000 do list[at] = {element} end");
         let Reply::Array(said) = answer(&format!(
@@ -235,7 +235,7 @@ fn a_command_may_have_as_many_arguments_as_unpack_answers() {
 }
 
 #[test]
-fn a_script_ends_when_it_must() {
+fn an_endless_script_is_aborted_even_inside_pcall_or_a_coroutine() {
     for text in [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -250,7 +250,7 @@ fn a_script_ends_when_it_must() {
 }
 
 #[test]
-fn what_has_no_end_is_refused() {
+fn unbounded_recursion_or_allocation_does_not_crash_the_interpreter() {
     for text in [
         "local t = {} t[1] = t return t",
         "local t = {} t[1] = t t[2] = t return t",
@@ -274,9 +274,9 @@ fn what_has_no_end_is_refused() {
     }
 }
 
-/// Nobody can end these: Lua's own go through what is not there as well, one by one.
+/// These calls cannot be interrupted, and Lua's built-in functions visit every index of a sparse table.
 #[test]
-fn no_list_is_longer_than_there_is_memory_for() {
+fn table_functions_reject_huge_sparse_arrays() {
     let keys: String = (1..30).map(|at| format!(", [{}] = 1", 1 << at)).collect();
     let long = format!("local t = {{1{keys}}}");
     for text in [

@@ -1,4 +1,4 @@
-//! Values on their way between commands and scripts, as Redis converts them.
+//! Converts between Lua values and command arguments or replies, as Redis does.
 
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
@@ -8,16 +8,16 @@ use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::reply::MAX_DEPTH;
 use crate::resp::{Arguments, Protocol, Reply};
 
-/// Most values in what a script answers: a table that holds itself several times would have no end.
+/// The maximum number of values in a script's result. It bounds the expansion of cyclic tables.
 const MAX_VALUES: usize = 1_000_000;
 
-/// What stands where an answer is nested too deep, or too large.
+/// The error that replaces a part of a result that is nested too deeply or is too large.
 const TOO_DEEP: &str = "ERR reached lua stack limit";
 
-/// Numbers up to here are whole beyond doubt: they are written without an exponent.
+/// 2^53. Integers up to this size are exact in an `f64`, and are formatted without an exponent.
 const MAX_WHOLE: f64 = 9_007_199_254_740_992.0;
 
-/// What Lua calls the type of a value.
+/// Returns the Lua name of a value's type.
 pub(super) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",
@@ -31,7 +31,7 @@ pub(super) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// The number that a value is, or spells.
+/// Converts a number or a numeric string to `f64`.
 pub(super) fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(whole) => Some(*whole as f64),
@@ -41,7 +41,7 @@ pub(super) fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// The arguments of a command; none if one is neither a string nor a number.
+/// Converts Lua values to command arguments. Returns `None` if one is neither a string nor a number.
 pub(super) fn arguments(values: impl IntoIterator<Item = Value>) -> Option<Arguments> {
     let text = |value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
@@ -57,7 +57,7 @@ pub(super) fn arguments(values: impl IntoIterator<Item = Value>) -> Option<Argum
     values.into_iter().map(text).collect()
 }
 
-/// A list of strings.
+/// Creates a Lua array of strings.
 pub(super) fn strings(lua: &Lua, texts: &[Bytes]) -> mlua::Result<Table> {
     let table = lua.create_table_with_capacity(texts.len(), 0)?;
     for (at, text) in texts.iter().enumerate() {
@@ -66,14 +66,14 @@ pub(super) fn strings(lua: &Lua, texts: &[Bytes]) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// A table with one field.
+/// Creates a table with one field.
 fn single(lua: &Lua, name: &str, value: Value) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(0, 1)?;
     table.raw_set(name, value)?;
     Ok(Value::Table(table))
 }
 
-/// An error as scripts see it: its first word is its code, and what has none gets one.
+/// Creates the `{err = text}` table for an error reply. A one-word message gets the code `ERR`.
 pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
     let text = if text.contains(&b' ') {
         lua.create_string(text)?
@@ -83,7 +83,7 @@ pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
     single(lua, "err", Value::String(text))
 }
 
-/// An upper bound on the bytes that a reply takes as a Lua value; `usize::MAX` if none is cheap.
+/// Returns an upper bound on a reply's size as a Lua value, or `usize::MAX` if there is no cheap estimate.
 pub(super) fn most_taken(reply: &Reply) -> usize {
     const VALUE: usize = 128;
     match reply {
@@ -185,7 +185,7 @@ fn list<'r>(
     Ok(Value::Table(table))
 }
 
-/// Sets a field, unless there is nothing to name it by.
+/// Sets a table field, unless the key is nil.
 fn put(table: &Table, key: Value, value: Value) -> mlua::Result<()> {
     match key {
         Value::Nil => Ok(()),
@@ -206,7 +206,7 @@ fn to_reply_at(
 ) -> mlua::Result<Reply> {
     *count += 1;
     Ok(match value {
-        // A table may name one long string many times.
+        // A table may reference one long string many times, and each reference is copied.
         Value::String(text) if HEADROOM.check(2 * text.as_bytes().len()).is_err() => {
             NoHeadroom.into()
         }
@@ -221,7 +221,7 @@ fn to_reply_at(
     })
 }
 
-/// As C turns a double into an integer on x86: what does not fit is the least there is.
+/// Truncates like a C cast on x86: values out of range become `i64::MIN`.
 fn truncated(number: f64) -> i64 {
     if number.abs() < 9_223_372_036_854_775_808.0 {
         number as i64

@@ -1,7 +1,7 @@
 //! Counts the bytes of one use of memory, such as large values in flight or commands in progress, against a limit.
 //!
-//! A [`Share`] is given back when it is dropped. Attached to the bytes that it stands for, it lasts exactly as long as they
-//! do, in whichever task holds them last.
+//! A [`Share`] is a reservation that is released on drop. When attached to a buffer, it lives exactly as long as that buffer,
+//! across tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,16 +10,16 @@ use bytes::Bytes;
 
 use super::headroom::HEADROOM;
 
-/// What a client is told when something does not fit: Redis' words.
+/// Redis' error reply for insufficient memory.
 pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
-/// Smaller things are not counted: the bounds of their queues keep them few enough.
+/// Smaller values are not counted against the budget, because the limits of their queues bound them.
 pub const COUNTED_FROM: usize = 1 << 20;
-/// What a changed row takes on its way to the store and the peers, beside its payload: a version, the row and its place in
-/// a delta. Each small argument of a command may become one.
+/// The memory overhead of a changed row until it is stored and replicated: its version, the row and its entry in a delta. Each
+/// small argument of a command may become a row.
 pub const CHANGED_ROW_BYTES: usize = 768;
 
-/// The bytes in flight on one node, and how many there may be.
+/// A count of bytes in use, with a limit.
 #[derive(Debug)]
 pub struct Budget {
     limit: AtomicUsize,
@@ -29,7 +29,7 @@ pub struct Budget {
     max_shares: usize,
 }
 
-/// Bytes taken from a [`Budget`].
+/// Bytes reserved from a [`Budget`], released on drop.
 #[derive(Debug)]
 pub struct Share {
     budget: Arc<Budget>,
@@ -42,7 +42,7 @@ struct Attached<T> {
 }
 
 impl Default for Budget {
-    /// Without a limit.
+    /// Returns an unlimited budget.
     fn default() -> Self {
         Budget {
             limit: AtomicUsize::new(usize::MAX),
@@ -63,22 +63,21 @@ impl Budget {
         })
     }
 
-    /// The number of shares that are held.
+    /// Returns the number of active reservations.
     pub fn shares(&self) -> usize {
         self.shares.load(Ordering::Relaxed)
     }
 
-    /// Changes the limit. What is in flight stays.
+    /// Changes the limit. Existing reservations remain valid.
     pub fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// The bytes that are taken.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Whether so many bytes could be taken now.
+    /// Returns whether `bytes` more fit within the limit.
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
     }
@@ -88,7 +87,7 @@ impl Budget {
         self.used() > self.limit.load(Ordering::Relaxed) / 2
     }
 
-    /// Takes bytes, if there is room for them here and in the process.
+    /// Reserves `bytes` if they fit both this budget and the process's memory limit.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let mut share = self.force(0);
         (HEADROOM.fits(bytes) && share.grow(bytes)).then_some(share)
@@ -101,7 +100,7 @@ impl Budget {
         fits.then(|| self.force(bytes))
     }
 
-    /// Takes bytes beyond the limit too, for what cannot be refused any more.
+    /// Reserves `bytes` even beyond the limit, for work that cannot be refused.
     pub fn force(self: &Arc<Self>, bytes: usize) -> Share {
         self.shares.fetch_add(1, Ordering::Relaxed);
         self.used.fetch_add(bytes, Ordering::Relaxed);
@@ -113,7 +112,7 @@ impl Budget {
 }
 
 impl Share {
-    /// Takes more bytes; false if there is no room for them.
+    /// Reserves more bytes. Returns false if they exceed the limit.
     pub fn grow(&mut self, bytes: usize) -> bool {
         let limit = self.budget.limit.load(Ordering::Relaxed);
         let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
@@ -127,12 +126,11 @@ impl Share {
         fits
     }
 
-    /// The bytes that it has taken.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Lets the share last as long as `data` does.
+    /// Wraps `data` so that the reservation is released when the data is dropped.
     pub fn attach(self, data: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         Bytes::from_owner(Attached { data, _share: self })
     }
@@ -170,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_is_refused_until_something_has_left() {
+    fn a_full_queue_refuses_entries_until_one_is_released() {
         let load = Budget::for_queue(2, 100);
         let one = load.enter(10).unwrap();
         let other = load.enter(10).unwrap();

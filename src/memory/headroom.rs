@@ -1,8 +1,8 @@
 //! Headroom: the memory that the process may still take under `maxmemory`, and what running work has claimed of it.
 //!
-//! Caches and queues have fixed shares. What a command or a script takes is not known beforehand, so it is held to what is
-//! free at that moment: work claims as much again as it has grown by, for its result or its commit, and is refused when
-//! that is not there. Work that only passes over rows does not grow, and is never refused.
+//! Caches and queues have fixed shares. The memory of a command or script is not known in advance, so it is limited by the free
+//! memory: as it grows, it reserves the same amount again for its result or commit, and is refused if that does not fit. Work
+//! that only scans rows does not grow, and is never refused.
 //!
 //! Memory belongs to the process and not to a node, so there is one [`HEADROOM`]. Until a server gives it a limit
 //! everything fits. A thread that simulates a cluster [has its own](Headroom::separate_this_thread).
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::budget::NO_MEMORY;
 
-/// Work that grows by less is neither counted nor refused.
+/// Memory growth below this size is neither counted nor refused.
 pub const STEP: usize = 64 << 10;
 
 /// The headroom of this process.
@@ -26,7 +26,7 @@ thread_local! {
     static CURRENT: Cell<&'static Headroom> = const { Cell::new(&OF_PROCESS) };
 }
 
-/// Leads to the headroom that the calling thread goes by.
+/// Dereferences to the [`Headroom`] that applies to the calling thread.
 #[derive(Debug)]
 pub struct CurrentHeadroom;
 
@@ -39,16 +39,16 @@ impl Deref for CurrentHeadroom {
     }
 }
 
-/// What the system and the allocator say.
+/// Functions that read memory usage from the kernel and the allocator.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryGauge {
-    /// The bytes of the process that are in memory. If they are more than its argument, it first tries to give some back.
+    /// Returns the resident bytes. If they exceed the argument, it first tries to release memory.
     pub resident: fn(usize) -> usize,
-    /// What this thread has allocated, less what it has freed; it wraps.
+    /// Returns the bytes that this thread has allocated minus those that it has freed. The value wraps.
     pub taken_by_thread: fn() -> u64,
 }
 
-/// A limit, and the claims on it.
+/// The memory limit of the process, and the bytes that running work has reserved.
 #[derive(Debug)]
 pub struct Headroom {
     gauge: OnceLock<MemoryGauge>,
@@ -56,18 +56,18 @@ pub struct Headroom {
     claimed: AtomicUsize,
 }
 
-/// The memory that some work needs is not there.
+/// The error for work that needs more memory than is free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{NO_MEMORY}")]
 pub struct NoHeadroom;
 
-/// How far some work has grown. Its claim ends when this is dropped.
+/// Tracks the memory growth of one operation. Dropping it releases the operation's reservation.
 #[derive(Debug)]
 pub struct Growth {
     headroom: &'static Headroom,
-    /// What it has said that it keeps.
+    /// The total bytes reported through [`Growth::keep`].
     kept: usize,
-    /// What its thread had taken when it began.
+    /// The thread's net allocated bytes when the operation began.
     began: u64,
     claimed: usize,
 }
@@ -81,82 +81,81 @@ impl Headroom {
         }
     }
 
-    /// Gives the calling thread a headroom of its own for good, without a limit, unless it has one.
+    /// Permanently gives the calling thread its own, initially unlimited [`Headroom`]. Idempotent.
     pub fn separate_this_thread() {
         if std::ptr::eq(CURRENT.get(), &OF_PROCESS) {
             CURRENT.set(Box::leak(Box::new(Headroom::new())));
         }
     }
 
-    /// Sets the most that the process may take; `usize::MAX` for no limit. The first gauge stays.
+    /// Sets the memory limit; `usize::MAX` means none. Only the first call sets the gauge.
     pub fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
         self.gauge.get_or_init(|| gauge);
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
-    /// The most that the process may take.
     #[inline]
     pub fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }
 
-    /// Whether anything is ever refused.
     #[inline]
     pub fn is_limited(&self) -> bool {
         self.limit() != usize::MAX
     }
 
-    /// The bytes that are neither taken nor claimed.
+    /// Returns the bytes that are neither resident nor reserved.
     #[inline]
     pub fn free(&self) -> usize {
         self.free_for(None)
     }
 
-    /// Whether so many more bytes fit.
+    /// Returns whether `bytes` more fit within the limit.
     #[inline]
     pub fn fits(&self, bytes: usize) -> bool {
         self.free_for(Some(bytes)) >= bytes
     }
 
-    /// Like [`Headroom::fits`], for work that is about to take these bytes at once. A few always fit.
+    /// Like [`Headroom::fits`], for an immediate allocation. Less than [`STEP`] always fits.
     pub fn check(&self, bytes: usize) -> Result<(), NoHeadroom> {
         (bytes < STEP || self.fits(bytes))
             .then_some(())
             .ok_or(NoHeadroom)
     }
 
-    /// Whether something that is always in memory may grow to so many bytes: there must be room to list it, or send it to a peer,
-    /// which takes several copies at once.
+    /// Checks that a permanently resident structure may grow to `bytes`. Listing it or sending it to a peer needs several copies
+    /// at once.
     pub fn check_kept(&self, bytes: usize) -> Result<(), NoHeadroom> {
         self.check(bytes.saturating_mul(8))
     }
 
-    /// Whether the process is within a tenth of the limit: buffers are then kept small, and no larger ones are begun.
+    /// Returns whether the process uses over 90 % of its limit. Buffers are then kept small, and large ones are refused.
     #[inline]
     pub fn is_tight(&self) -> bool {
         self.is_beyond(self.limit() / 10 * 9)
     }
 
-    /// Whether the process has reached the limit: what clients pile up is then refused.
+    /// Returns whether the process has exceeded its limit. Further buffering for clients is then refused.
     #[inline]
     pub fn is_exhausted(&self) -> bool {
         self.is_beyond(self.limit())
     }
 
-    /// Claims do not count here, or one large command would make small ones fail.
+    /// Returns whether resident memory exceeds `bytes`. Reservations are excluded, or one large command would make small ones
+    /// fail.
     #[inline]
     fn is_beyond(&self, bytes: usize) -> bool {
         let is_beyond = |gauge: &MemoryGauge| (gauge.resident)(bytes) > bytes;
         self.active_gauge().is_some_and(is_beyond)
     }
 
-    /// Whether a request or reply of so many bytes is to be refused, of which there may be any number.
+    /// Returns whether a request or reply of this size must be refused under the current memory pressure.
     #[inline]
     pub fn refuses_buffer(&self, bytes: usize) -> bool {
         bytes >= STEP / 4 && self.is_exhausted() || bytes >= STEP && self.is_tight()
     }
 
-    /// Begins to follow some work, in its thread.
+    /// Starts tracking the memory growth of an operation on the calling thread.
     pub fn growth(&'static self) -> Growth {
         Growth {
             headroom: self,
@@ -191,19 +190,19 @@ impl Headroom {
 }
 
 impl Growth {
-    /// Counts bytes that the work holds on to.
+    /// Records that the operation retains `bytes` more, and raises its reservation accordingly.
     pub fn keep(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
         self.kept = self.kept.saturating_add(bytes);
         self.claim(self.kept)
     }
 
-    /// Counts what the thread has taken since the work began. Only for work that stays on its thread.
+    /// Raises the reservation to the thread's net allocation since the operation began. The operation must stay on one thread.
     pub fn measure(&mut self) -> Result<(), NoHeadroom> {
         let grown = self.headroom.taken_by_thread().wrapping_sub(self.began);
         self.claim(usize::try_from(grown.cast_signed()).unwrap_or(0))
     }
 
-    /// Raises the claim to so many bytes.
+    /// Raises the reservation to `bytes`.
     pub fn claim(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
         let more = bytes.saturating_sub(self.claimed);
         if more < STEP || !self.headroom.is_limited() {
@@ -236,7 +235,7 @@ mod tests {
         static TAKEN: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// A process of 100 MiB that has taken 60, and what the test's thread takes.
+    /// Returns a headroom with a limit of 100 MiB, of which 60 MiB plus `TAKEN` are resident.
     fn limited() -> &'static Headroom {
         let headroom = Box::leak(Box::new(Headroom::new()));
         let gauge = MemoryGauge {
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn work_gets_half_of_what_is_free_and_gives_its_claim_back() {
+    fn an_operation_may_use_half_the_free_memory_and_releases_it_on_drop() {
         let headroom = limited();
         let mut growth = headroom.growth();
         let steps = (1..100).take_while(|step| {
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_does_not_grow_goes_on_where_nothing_is_free() {
+    fn an_operation_that_does_not_grow_runs_despite_exhausted_memory() {
         let headroom = limited();
         TAKEN.set(50 * MIB);
         let mut growth = headroom.growth();

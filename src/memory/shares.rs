@@ -1,51 +1,51 @@
-//! How `maxmemory` is shared out.
+//! Divides `maxmemory` among caches, memtables and queues.
 //!
-//! Shares are fixed, since a cache that shrinks gives the system little back: the rows that stay lie on most of its pages.
-//! The row cache yields to what grows slowly and has no share, such as the allocator's waste. What grows fast, as a command
-//! does, is held to the [headroom](crate::memory).
+//! Shares are fixed, because a shrinking cache returns little memory to the system: the remaining rows occupy most of its pages.
+//! The row cache shrinks to offset slow growth that has no share, such as fragmentation. Fast growth, as in a command, is limited
+//! by the [headroom](crate::memory).
 
 const MIB: u64 = 1 << 20;
-/// A smaller `maxmemory` counts as this much.
+/// The minimum effective `maxmemory`.
 const LEAST: u64 = 128 * MIB;
-/// The program, its stacks, Merkle trees and connections.
+/// The fixed overhead: program code, stacks, Merkle trees and connections.
 const BASE: u64 = 40 * MIB;
-/// A larger segment of the write-ahead log saves little merging.
+/// The maximum size of a write-ahead log segment. A larger one would save little compaction work.
 const LARGEST_SEGMENT: u64 = 64 * MIB;
-/// Segments' worth of memory that memtables take at most: four of them, with an index as large as their rows.
+/// The peak memory of the memtables, in log segments: four memtables, each with an index as large as its rows.
 const SEGMENTS: u64 = 8;
-/// Bytes of `maxmemory` that each client needs: about twice what one takes that waits for its turn.
+/// The bytes of `maxmemory` needed per client: about twice the memory of a client that is waiting to be served.
 const CLIENT_BYTES: u64 = 12 << 10;
 
-/// Bytes for each use of memory.
+/// The memory limit of each component, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryShares {
-    /// For the whole process.
+    /// The limit for the whole process.
     pub all: u64,
-    /// Whether `all` was set. One that was chosen here leaves out what clients have in flight, and refuses nothing.
+    /// Whether `maxmemory` is configured. The default limit excludes large values in flight, and causes no refusals.
     pub is_set: bool,
-    /// For decoded rows.
+    /// The size of the row cache.
     pub rows: u64,
     /// The size below which the row cache does not shrink.
     pub min_rows: u64,
-    /// For blocks of the tables.
+    /// The size of the block cache.
     pub blocks: u64,
-    /// For one segment of the write-ahead log.
+    /// The size of one write-ahead log segment.
     pub segment: u64,
-    /// For large requests, replies and messages.
+    /// The memory for large requests, replies and peer messages.
     pub in_flight: usize,
-    /// For the commands that this node coordinates.
+    /// The memory for the commands that this node coordinates.
     pub commands: usize,
-    /// For deltas that are replicated after their replies.
+    /// The memory for changes that are still being replicated after their reply.
     pub deltas: usize,
-    /// For cached scripts.
+    /// The memory for cached scripts.
     pub scripts: usize,
-    /// For changes that wait for their commit.
+    /// The memory for changes that await their commit.
     pub commits: usize,
-    /// For the requests that wait for one peer.
+    /// The memory for the requests queued for one peer.
     pub peer_link: usize,
-    /// For the waiting requests and unread replies of all connections.
+    /// The memory for the pending requests and unread replies of all connections.
     pub client_buffers: usize,
-    /// For the access statistics of eviction.
+    /// The memory for eviction's access statistics.
     pub key_stats: u64,
 }
 
@@ -54,7 +54,7 @@ impl MemoryShares {
     pub fn within(total: u64, maxmemory: Option<u64>, max_in_flight: Option<u64>) -> MemoryShares {
         let all = maxmemory.unwrap_or(total / 4).max(LEAST);
         let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
-        // A machine of 1 GB takes a value of 512 MB.
+        // Three fifths, so that a machine with 1 GB accepts a value of 512 MB.
         let chosen = if total > 0 { total / 5 * 3 } else { u64::MAX };
         let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
         let others = BASE + blocks + segment * SEGMENTS + maxmemory.map_or(0, |_| in_flight);
@@ -79,7 +79,7 @@ impl MemoryShares {
         }
     }
 
-    /// The row cache's next capacity, given what it may hold and holds, and what the process takes.
+    /// Returns the row cache's next capacity, given its current capacity and size and the process's resident memory.
     pub fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
         let next = if resident > self.tight() {
             let held = held.min(capacity);
@@ -92,8 +92,8 @@ impl MemoryShares {
         next.min(self.rows).max(self.min_rows)
     }
 
-    /// The most that work may let the process take: a little more than all, which leaves most of a tenth for what is too small
-    /// to be refused. The store keeps the shares that it was `opened` with.
+    /// Returns the resident size at which work is refused: 2 % above the limit, which leaves most of a 10 % tolerance for
+    /// allocations too small to refuse. The store keeps the shares that it was `opened` with.
     pub fn ceiling(&self, opened: &MemoryShares) -> usize {
         let beyond = opened.of_store().saturating_sub(self.of_store());
         let ceiling = self.all.saturating_add(self.all / 50 + beyond);
@@ -108,7 +108,7 @@ impl MemoryShares {
         self.blocks + self.segment * SEGMENTS
     }
 
-    /// From where on memory is given back. Under a limit that was set, the rest is the headroom of commands.
+    /// Returns the resident size above which caches shrink. Under `maxmemory`, the memory above it is left for commands.
     pub fn tight(&self) -> u64 {
         self.all / 20 * if self.is_set { 17 } else { 19 }
     }
@@ -131,7 +131,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn the_shares_of_a_limit_add_up_to_no_more_than_it() {
+    fn memory_shares_add_up_to_maxmemory() {
         for all in [1, 128 * MIB, 512 * MIB, 3 * GIB, 200 * GIB] {
             let it = MemoryShares::within(16 * GIB, Some(all), None);
             let sum = BASE + it.rows + it.blocks + it.segment * SEGMENTS + it.in_flight as u64;
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_a_node_takes_a_quarter_and_large_values_beside_that() {
+    fn default_limit_is_a_quarter_of_ram_excluding_large_values() {
         let shares = MemoryShares::within(GIB, None, None);
         assert_eq!((shares.all, shares.client_buffers), (GIB / 4, usize::MAX));
         assert!(
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_is_lowered_leaves_the_store_what_it_was_opened_with() {
+    fn lowering_maxmemory_keeps_the_initial_memory_of_the_store() {
         let [opened, lowered] =
             [None, Some(200 * MIB)].map(|it| MemoryShares::within(16 * GIB, it, None));
         assert_eq!(opened.ceiling(&opened), usize::MAX);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_cache_yields_to_other_memory_and_comes_back() {
+    fn the_row_cache_shrinks_under_memory_pressure_and_regrows() {
         let shares = MemoryShares::within(16 * GIB, Some(512 * MIB), None);
         let settle = |mut capacity, others| {
             for _ in 0..500 {

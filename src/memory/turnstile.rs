@@ -1,7 +1,7 @@
-//! Lets few pieces of work that take much memory run at once, in the order in which they came.
+//! Limits the concurrency of memory-intensive work, in FIFO order.
 //!
-//! Work may turn out to wait for something else, such as a slow client or a script. So its places are free again after a
-//! while, also if it has not ended: a turnstile slows work down, and never stops it for good.
+//! Work may block on a slow client or a script. So its permits are released after a timeout even if it has not finished: a
+//! turnstile delays work, but never blocks it indefinitely.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,19 +11,20 @@ use tokio::time::timeout;
 
 use super::HEADROOM;
 
-/// The places of a turnstile.
+/// The number of permits of a [`Turnstile`].
 const PLACES: usize = 128;
-/// A value is copied about eight times on the way to three disks, so those on the way may be this part of the limit.
+/// Concurrent work may carry 1/64 of the memory limit, because a value is copied about eight times until three replicas have
+/// stored it.
 const BYTES_ONE_IN: usize = 64;
 
-/// A number of places, each of which is taken for a limited time.
+/// A semaphore whose permits are held for a limited time.
 pub struct Turnstile {
     places: Semaphore,
     longest: Duration,
 }
 
 impl Turnstile {
-    /// One whose places are taken for `longest` at most.
+    /// Creates a turnstile whose permits are held for at most `longest`.
     pub fn new(longest: Duration) -> Turnstile {
         Turnstile {
             places: Semaphore::new(PLACES),
@@ -31,12 +32,12 @@ impl Turnstile {
         }
     }
 
-    /// Does work in one place.
+    /// Runs `work` with one permit.
     pub async fn pass<T>(&self, work: impl Future<Output = T>) -> T {
         self.pass_taking(1, work).await
     }
 
-    /// Does work on so many bytes, in as many places as that is of what `maxmemory` allows. What is larger runs alone.
+    /// Runs `work` with permits in proportion to `bytes`, relative to `maxmemory`. Very large work runs alone.
     pub async fn pass_bytes<T>(&self, bytes: usize, work: impl Future<Output = T>) -> T {
         let place = (HEADROOM.limit() / BYTES_ONE_IN / PLACES).max(1);
         self.pass_taking((bytes / place).min(PLACES), work).await
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn work_begins_when_that_before_it_has_ended_or_had_its_time() {
+    async fn queued_work_starts_when_earlier_work_ends_or_its_permits_expire() {
         let (turnstile, began) = (Turnstile::new(Duration::from_secs(5)), Instant::now());
         let work = |(places, seconds)| {
             turnstile.pass_taking(places, async move {

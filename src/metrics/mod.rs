@@ -1,12 +1,11 @@
-//! Every metric, declared once: name, kind, labels, help. A name says its unit, as Prometheus asks for: `_seconds` and
-//! `_bytes` are the only ones, `_total` marks counters, `_info` what is always 1.
+//! Declares every metric: name, kind, labels and help. Names follow Prometheus' conventions: the only units are `_seconds` and
+//! `_bytes`, `_total` marks counters, and `_info` marks a constant 1.
 //!
-//! What is counted on the way of a request is a plain atomic here ([`COUNTS`], [`SPLITS`],
-//! [`TIMES`]); everything else ([`FAMILIES`]) is looked up at scrape time. Both come together on a
-//! [`MetricsPage`], made anew for each scrape, so that a request never pays for a registry and no
-//! series outlives what it describes.
+//! Metrics on the request path are plain atomics ([`COUNTS`], [`SPLITS`], [`TIMES`]); all others ([`FAMILIES`]) are read at
+//! scrape time. Each scrape builds a new [`MetricsPage`] from both, so requests never pay for a registry and no stale series
+//! remain.
 //!
-//! Deliberately absent: labels whose values clients or their number choose (keys, clients, addresses).
+//! No label has values that clients control (keys, clients, addresses), so cardinality is bounded.
 
 mod page;
 pub mod redis;
@@ -18,36 +17,28 @@ use std::time::Duration;
 pub use page::{MetricsPage, Timings};
 pub use times::{BUCKETS_US, Times, bucket_of};
 
-/// Whether anything is counted on the way of a request; not only where the cost of that is measured.
+/// Whether metrics are recorded on the request path. False only in builds that measure their overhead.
 pub const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
 
-/// How a metric behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
-    /// It only grows, until it is reset.
     Counter,
     /// A counter with fractional values.
     Fractions,
-    /// It goes up and down.
     Gauge,
-    /// Counts by how large what was observed is.
     Histogram,
 }
 
 /// A metric's declaration.
 #[derive(Debug)]
 pub struct Metric {
-    /// As Prometheus knows it.
     pub name: &'static str,
-    /// How it behaves.
     pub kind: MetricKind,
-    /// Names of its labels.
     pub labels: &'static [&'static str],
-    /// One sentence.
     pub help: &'static str,
 }
 
-/// A number that only grows, counted where it happens.
+/// An atomic counter without labels.
 #[derive(Debug)]
 pub struct Count {
     metric: Metric,
@@ -67,35 +58,30 @@ impl Count {
         }
     }
 
-    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
 
-    /// Adds one.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// Adds `n`.
     pub fn add(&self, n: u64) {
         if COUNTS_ANYTHING {
             self.value.fetch_add(n, Ordering::Relaxed);
         }
     }
 
-    /// The count so far.
     pub fn get(&self) -> u64 {
         self.value.load(Ordering::Relaxed)
     }
 
-    /// Starts again at 0 (CONFIG RESETSTAT).
     pub fn reset(&self) {
         self.value.store(0, Ordering::Relaxed);
     }
 }
 
-/// A number for each value of a label that has few; counted where it happens, as [`Count`] is.
+/// A counter like [`Count`], with one label that has a few fixed values.
 #[derive(Debug)]
 pub struct Split {
     metric: Metric,
@@ -103,7 +89,7 @@ pub struct Split {
     counts: [AtomicU64; MOST_VALUES],
 }
 
-/// Values that the label of a [`Split`] may have.
+/// The maximum number of label values of a [`Split`].
 const MOST_VALUES: usize = 8;
 
 impl Split {
@@ -130,12 +116,11 @@ impl Split {
         }
     }
 
-    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
 
-    /// Each value of its label with the count so far.
+    /// Returns each label value with its count.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         self.values
             .iter()
@@ -143,7 +128,7 @@ impl Split {
             .map(|(value, count)| (*value, count.load(Ordering::Relaxed)))
     }
 
-    /// Counts one under a value of its label.
+    /// Increments the counter with this label value.
     pub fn increment(&self, value: &str) {
         if let Some(at) = self.values.iter().position(|known| *known == value) {
             self.add(at, 1);
@@ -156,7 +141,6 @@ impl Split {
         }
     }
 
-    /// Starts again at 0.
     pub fn reset(&self) {
         self.counts
             .iter()
@@ -164,43 +148,41 @@ impl Split {
     }
 }
 
-/// What showed that a row was behind.
+/// How a stale row was detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// A read that asked several replicas.
+    /// By a read from several replicas.
     Read,
-    /// A sync.
+    /// By anti-entropy.
     Sync,
-    /// A hint that was delivered.
+    /// By hinted handoff.
     Hint,
-    /// A change that came before an earlier one of its row.
+    /// By a change that arrived before an earlier change of the same row.
     Gap,
 }
 
-/// Counts rows that were behind and have been repaired.
+/// Counts stale rows that were repaired.
 pub fn repaired(cause: Cause, rows: u64) {
     REPAIRED_ROWS.add(cause as usize, rows);
 }
 
-/// The role of a node that had a write when the client was answered.
+/// The role of a node that acknowledged a write before the client's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledged {
-    /// Its coordinator.
     Coordinator,
-    /// Another owner.
     Owner,
-    /// A stand-in, in an owner's place.
+    /// A node that accepted the write for an unreachable owner.
     StandIn,
     /// A node that does not count in quorums.
     NonVoting,
 }
 
-/// Counts a node that had a write when the client was answered.
+/// Counts an acknowledgement that arrived before the client's reply.
 pub fn acknowledged(by: Acknowledged) {
     ACKNOWLEDGEMENTS.add(by as usize, 1);
 }
 
-/// A row of a key that holds this kind went from one value, or none, to several.
+/// Counts a row of this data type that went from at most one value to several concurrent values.
 pub fn siblings_made(kind: crate::base::kind::Kind) {
     SIBLINGS_MADE.add(kind as usize, 1);
 }
@@ -215,7 +197,7 @@ pub fn write_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) + 3, took);
 }
 
-/// Sets everything back that is counted here (CONFIG RESETSTAT).
+/// Resets all counters and histograms, for `CONFIG RESETSTAT`.
 pub fn reset() {
     COUNTS.iter().for_each(|count| count.reset());
     SPLITS.iter().for_each(|split| split.reset());
@@ -226,7 +208,7 @@ macro_rules! counts {
     ($($name:ident = $text:literal, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Count = Count::new($text, $help);)*
 
-        /// All counts.
+        /// All counters without labels.
         pub static COUNTS: &[&Count] = &[$(&$name),*];
     };
 }
@@ -235,7 +217,7 @@ macro_rules! splits {
     ($($name:ident = $text:literal $label:literal $values:expr, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Split = Split::new($text, &[$label], &$values, $help);)*
 
-        /// All counts that are split by a label.
+        /// All counters with one label.
         pub static SPLITS: &[&Split] = &[$(&$name),*];
     };
 }
@@ -244,7 +226,7 @@ macro_rules! times {
     ($($name:ident = $text:literal $labels:expr, $series:expr, $help:literal;)*) => {
         $(#[doc = $help] pub static $name: Times = Times::new($text, &$labels, &$series, $help);)*
 
-        /// All histograms that are filled where it happens.
+        /// All histograms that are recorded as events occur.
         pub static TIMES: &[&Times] = &[$(&$name),*];
     };
 }
@@ -432,7 +414,6 @@ families! {
     PROCESS_START_SECONDS: Gauge = "process_start_time_seconds" [], "When the process started, since the epoch.";
 }
 
-/// Every metric there is.
 pub fn declared() -> impl Iterator<Item = &'static Metric> {
     let counts = COUNTS
         .iter()
@@ -485,7 +466,7 @@ mod tests {
                 !odd_units.iter().any(|unit| name.contains(unit)),
                 "{name}: base units only"
             );
-            // Points in time are gauges, and durations that say which: ages and estimates. Others are histograms or sums.
+            // Timestamps, ages and estimates are gauges. Other durations are histograms or sums.
             let is_gauge = ["_time_", "_age_", "_mean_", "_p99_", "_offset_", "_eta_"]
                 .iter()
                 .any(|word| name.contains(word));

@@ -1,4 +1,4 @@
-//! One answer to one scrape, in Prometheus' text format.
+//! The response to one scrape, in Prometheus' text format.
 //!
 //! metrics-exporter-prometheus renders every line. Counters and gauges are recorded through `metrics`, in a recorder that
 //! lives for one page: a permanent recorder would keep the series of removed databases, and cannot reset a counter.
@@ -17,26 +17,25 @@ use metrics_exporter_prometheus::{LabelSet, PrometheusBuilder, PrometheusRecorde
 use super::{Metric, MetricKind, declared, redis};
 use crate::base::invariant::check;
 
-/// A page that is being written.
+/// Builds the response to one scrape.
 pub struct MetricsPage {
     recorder: PrometheusRecorder,
     /// The lines of histograms and fractional counters.
     rest: String,
 }
 
-/// How long things took.
+/// A snapshot of a duration histogram.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Timings {
-    /// Bounds in seconds, ascending, each with how many took at most that long.
+    /// Ascending bucket bounds in seconds, each with its cumulative count.
     pub cumulative: Vec<(f64, u64)>,
-    /// How many there were.
     pub count: u64,
-    /// How long they took together, in seconds.
+    /// The sum of all observations, in seconds.
     pub sum: f64,
 }
 
 impl MetricsPage {
-    /// An empty page that knows every declaration.
+    /// Creates an empty page with the descriptions of all metrics registered.
     pub fn new() -> MetricsPage {
         let recorder = PrometheusBuilder::new().build_recorder();
         for metric in declared().chain(redis::FAMILIES.iter().copied()) {
@@ -133,7 +132,6 @@ impl MetricsPage {
         self.rest.push('\n');
     }
 
-    /// The text.
     pub fn render(self) -> String {
         let mut text = self.recorder.handle().render();
         text.push_str(&self.rest);
@@ -164,7 +162,7 @@ impl Default for MetricsPage {
     }
 }
 
-/// What the exporter does not use of a metric.
+/// Metadata that the `metrics` API requires and the exporter ignores.
 static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 
 fn check_kind(metric: &Metric, kind: MetricKind) {
@@ -196,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_shows_what_was_written_on_it_and_nothing_of_another() {
+    fn a_metrics_page_renders_only_its_own_values() {
         let mut page = MetricsPage::new();
         page.count(&COMMANDS, &["get", "ok"], 3);
         page.count(&COMMANDS, &["a\"b", "ok"], 1);

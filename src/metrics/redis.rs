@@ -1,5 +1,5 @@
-//! Metrics by the names that redis_exporter gives them, so that dashboards and alerts made for Redis fill by themselves.
-//! Names, units and labels are theirs and follow none of our rules. `metrics-redis-compat no` leaves them out.
+//! Metrics under redis_exporter's names, units and labels, so that dashboards and alerts for Redis work unchanged. They do not
+//! follow this project's naming rules. `metrics-redis-compat no` omits them.
 
 use super::{Metric, MetricKind, families};
 

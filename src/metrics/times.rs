@@ -1,11 +1,11 @@
-//! How long things take, as Prometheus' histograms want it: counts by bounds that never change, made where it happens.
+//! Duration histograms with fixed buckets, recorded in atomics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::{COUNTS_ANYTHING, Metric, MetricKind, Timings};
 
-/// Upper bounds of the buckets, in microseconds; what is above the last counts without a bound.
+/// The upper bounds of the buckets, in microseconds. Longer durations fall into the `+Inf` bucket.
 pub const BUCKETS_US: [u64; 16] = [
     25, 50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 409_600,
     1_638_400, 6_553_600,
@@ -13,7 +13,7 @@ pub const BUCKETS_US: [u64; 16] = [
 
 /// The bucket that a time falls into.
 pub fn bucket_of(micros: u64) -> usize {
-    // Calculated, not searched for: every command comes here. Bounds double up to the thirteenth, then they quadruple.
+    // Computed instead of searched, because every command runs this. Bounds double up to the thirteenth, then quadruple.
     let doublings = (micros.saturating_sub(1) / BUCKETS_US[0])
         .checked_ilog2()
         .map_or(0, |log| log as usize + 1);
@@ -27,7 +27,7 @@ pub fn bucket_of(micros: u64) -> usize {
 /// The bucket up to which each bound is twice the one before.
 const DOUBLING: usize = 12;
 
-/// Series that one histogram may have.
+/// The maximum number of series in one histogram.
 const MOST_SERIES: usize = 8;
 
 /// A histogram for each of a few combinations of labels.
@@ -38,7 +38,7 @@ pub struct Times {
     sets: [Set; MOST_SERIES],
 }
 
-/// What was counted of one series.
+/// The bucket counts and sum of one series.
 #[derive(Debug)]
 struct Set {
     buckets: [AtomicU64; BUCKETS_US.len() + 1],
@@ -69,7 +69,6 @@ impl Times {
         }
     }
 
-    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
@@ -83,7 +82,7 @@ impl Times {
         }
     }
 
-    /// The values of the labels of each series, with what was counted.
+    /// Returns the label values and a snapshot of each series.
     pub fn all(&self) -> impl Iterator<Item = (&'static [&'static str], Timings)> + '_ {
         self.series
             .iter()
@@ -91,7 +90,6 @@ impl Times {
             .map(|(labels, set)| (*labels, set.timings()))
     }
 
-    /// Starts again at 0.
     pub fn reset(&self) {
         self.sets.iter().for_each(Set::reset);
     }
@@ -122,7 +120,7 @@ impl Set {
 }
 
 impl Timings {
-    /// Timings from counts by [`BUCKETS_US`], the last without a bound, and a sum of microseconds.
+    /// Builds a snapshot from the counts for [`BUCKETS_US`] and `+Inf`, and a sum in microseconds.
     pub fn of(counts: &[u64; BUCKETS_US.len() + 1], micros: u64) -> Timings {
         let mut so_far = 0;
         let mut sum_up = |count: &u64| {
@@ -134,7 +132,7 @@ impl Timings {
             .zip(counts)
             .map(|(us, count)| (*us as f64 / 1e6, sum_up(count)))
             .collect();
-        // The sum of the buckets, whatever has come since: the last must not lag behind the ones below it.
+        // The count is derived from the buckets, so that `+Inf` is never below a lower bucket despite concurrent updates.
         Timings {
             cumulative,
             count: counts.iter().sum(),
@@ -148,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_falls_into_the_first_bucket_that_does_not_end_below_it() {
+    fn a_duration_falls_into_the_smallest_bucket_that_contains_it() {
         let near = BUCKETS_US
             .iter()
             .flat_map(|bound| [bound - 1, *bound, bound + 1]);
@@ -162,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_counted_by_series_up_to_the_bound_that_they_do_not_exceed() {
+    fn durations_are_counted_per_series_in_cumulative_buckets() {
         static TIMES: Times = Times::new("x_seconds", &["op"], &[&["read"], &["write"]], "Help.");
         for micros in [25, 26, 50, 7_000_000] {
             TIMES.note(1, Duration::from_micros(micros));

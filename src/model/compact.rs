@@ -1,25 +1,23 @@
-//! The sizes up to which Redis keeps a collection in one piece. Rows are stored alike at any size,
-//! but `OBJECT ENCODING` and scans answer by these limits.
+//! The size limits of Redis' compact encodings. Storage does not depend on them, but the replies of `OBJECT ENCODING` and scans
+//! do.
 
-/// The limits of one encoding.
+/// The size limits of a listpack encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listpack {
-    /// Most elements.
+    /// The maximum number of elements.
     pub entries: u64,
-    /// Most bytes of a member, field or value.
+    /// The maximum length of a member, field or value, in bytes.
     pub value: usize,
 }
 
 /// Redis' `*-max-listpack-*` and `set-max-intset-entries`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactLimits {
-    /// For hashes.
     pub hash: Listpack,
-    /// For sets that hold more than integers.
+    /// The limits for sets with non-integer members.
     pub set: Listpack,
-    /// Most members of a set of integers.
+    /// The maximum number of members in an integer set.
     pub intset: u64,
-    /// For sorted sets.
     pub zset: Listpack,
 }
 

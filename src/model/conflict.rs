@@ -7,28 +7,28 @@ use crate::causality::counter::{seen_over, share_of};
 use crate::causality::expiry::of_key;
 use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 
-/// What became of the versions that an attempt at a command wrote.
+/// The current state of the versions that one attempt of a command wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteOutcome {
-    /// They live, and nothing that a reader sees lives beside them of which the command did not know.
+    /// The written versions are live, and no visible concurrent version exists.
     Stands,
-    /// Not all of them live: a command that had seen them replaced them. Whether something else had
-    /// been written beside them before, their rows can no longer tell.
+    /// A later command saw and replaced some of the written versions. The rows cannot show whether there was a conflict before
+    /// that.
     Replaced,
-    /// Something that a reader sees lives beside them, and the command did not know of it.
+    /// The row has a visible concurrent version that the command did not see.
     Contested,
 }
 
 impl Delta {
-    /// Whether `cell`, a row that `change` of this delta has been applied to, shows something at `now` (milliseconds
-    /// since the epoch) that the command had not seen. Increments are in no conflict with increments, nor with a
-    /// deadline; and a deadline is none for what sets no value.
+    /// Returns whether `cell`, after `change` was applied, has a version visible at `now` (Unix milliseconds) that the command
+    /// had not seen. Increments do not conflict with each other, and an expiry conflicts only with a change that sets or removes
+    /// values.
     pub fn conflicts(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
         let known = |dot: Dot| {
             change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot)
         };
         let unknown: &dyn Fn(&&Version) -> bool = &|version| !known(version.dot);
-        // Nearly always all of it is the command's own.
+        // Fast path: the command wrote or saw every version in the row.
         if cell.versions().iter().all(|version| known(version.dot)) {
             return false;
         }
@@ -51,7 +51,7 @@ impl Delta {
         values() || (!adds_shares(change) && shares()) || (sets_values(change) && deadlines())
     }
 
-    /// What became of what `change` of this delta wrote, now that its row is `cell`.
+    /// Returns whether the versions written by `change` are intact, replaced or in conflict in the current `cell`.
     pub fn outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
         let removes = |version: &&Version| version.payload.is_tombstone();
         let mut written = change
@@ -60,7 +60,7 @@ impl Delta {
             .filter(|version| !removes(version))
             .peekable();
         if written.peek().is_none() {
-            // What only removes has written nothing that could be beside anything.
+            // A pure deletion writes no version that could conflict.
             return WriteOutcome::Stands;
         }
         if written.any(|version| !cell.holds(version.dot)) {
@@ -73,7 +73,7 @@ impl Delta {
             .iter()
             .any(|version| goes_on_from(version, change))
         {
-            // The versions in between have not arrived yet, but their writer had seen this one.
+            // A later version derives from this write, although the versions in between have not arrived yet.
             WriteOutcome::Replaced
         } else {
             WriteOutcome::Contested
@@ -81,7 +81,7 @@ impl Delta {
     }
 }
 
-/// Whether a version was made of what `change` wrote, by commands that change a part of a string.
+/// Returns whether `version` derives from a value that `change` wrote, through commands such as APPEND.
 fn goes_on_from(version: &Version, change: &RowChange) -> bool {
     let Payload::Value(Value {
         generation: Some(first),
@@ -96,14 +96,14 @@ fn goes_on_from(version: &Version, change: &RowChange) -> bool {
         .any(|own| own.dot == *first && own.dot != version.dot)
 }
 
-/// Whether a change decides about values: not only about counters' sums or when the key ends.
+/// Returns whether a change sets or removes values, as opposed to only incrementing or setting an expiry.
 fn sets_values(change: &RowChange) -> bool {
     let ends = |version: &Version| matches!(version.payload, Payload::Expiry(_));
     let only_ends = !change.new.is_empty() && change.new.iter().all(ends);
     !only_ends && !adds_shares(change)
 }
 
-/// Whether a version is a live part of a counter's sum: the last of its share that is here, and not spent.
+/// Returns whether a version contributes to a counter: it is the latest of its share, and is neither replaced nor expired.
 fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
     let Some((share, _)) = share_of(version) else {
         return false;

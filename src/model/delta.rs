@@ -1,4 +1,5 @@
-//! A delta: what one command, script or repair changed in a region. The same value is replicated, hinted and repaired.
+//! A delta holds the changes that one command, script or repair made in a region. Replication, hinted handoff and repair all send
+//! deltas.
 
 use bytes::{BufMut, Bytes};
 
@@ -11,33 +12,31 @@ use crate::causality::{Clock, Dot, Payload, RowChange, Text, Version};
 /// Changes of one region, applied together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delta {
-    /// Where.
     pub region: Region,
-    /// Everything that this clock contains goes first (FLUSHDB): rule 2 (range tombstones).
+    /// For FLUSHDB: all versions in this clock are deleted before `rows` apply. See rule 2 (range tombstones).
     pub clear: Option<Clock>,
-    /// Encoded row key and its change; no row is there twice.
+    /// Encoded row keys with their changes. Each row appears once.
     pub rows: Vec<(Bytes, RowChange)>,
-    /// Dots of versions of these rows that were seen and left where they are (an increment's base, what a deadline is
-    /// given to): beside them the change is in no conflict. Filled for conditional commands only.
+    /// Versions that the command saw and left in place, such as an increment's base value or the target of an EXPIRE. They are
+    /// not conflicts. Set only for conditional commands.
     pub kept: Vec<Dot>,
-    /// The first dot that its command gave, if some of them came and went within it: nobody lacks an earlier change for
-    /// want of those. For a clear, see [`Delta::dot_of_clear`].
+    /// The command's first dot, set if the command superseded some of its own dots. A replica that lacks those has not missed an
+    /// earlier write. For a range tombstone, see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
-    /// What replicas of 0.2.0 answer if its write is resent. Sent, and not stored.
+    /// The reply that replicas of version 0.2.0 return if the write is resent. Sent but not stored.
     pub answered: Option<Box<Answered>>,
 }
 
 /// The reply to an idempotent write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answered {
-    /// The number by which the write is known again.
+    /// The id that identifies a retry of the same write.
     pub idempotency_id: u64,
-    /// Encoded.
+    /// The encoded reply.
     pub reply: Bytes,
 }
 
 impl Delta {
-    /// A delta that changes nothing yet.
     pub fn new(region: Region) -> Self {
         Delta {
             region,
@@ -49,7 +48,6 @@ impl Delta {
         }
     }
 
-    /// A delta that changes one row.
     pub fn of_row(region: Region, row: Bytes, change: RowChange) -> Self {
         Delta {
             rows: vec![(row, change)],
@@ -57,23 +55,23 @@ impl Delta {
         }
     }
 
-    /// The keys that it changes.
+    /// Returns the keys that the delta changes.
     pub fn keys(&self) -> KeySet {
         let tokens = self.rows.iter().map(|(row, _)| RowKey::token_of(row));
         let keys = self.clear.is_none().then(|| tokens.collect()).flatten();
         keys.unwrap_or_else(KeySet::all)
     }
 
-    /// Whether it consists of increments. Those are never withdrawn: they count wherever they stand in the order of
-    /// things, and only what was replied is to be computed again.
+    /// Returns whether the delta contains only increments. Increments commute, so they are never rolled back; only the reply is
+    /// recomputed.
     pub fn only_shares(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
             && self.rows.iter().all(|(_, change)| adds_shares(change))
     }
 
-    /// The counters that it increments, if its command saw a version that `clock` lacks. The number that the client
-    /// is told includes that version, so a replica without it would give the same number again.
+    /// Returns the incremented rows if the command saw a version that `clock` lacks. The client's result includes that version,
+    /// so a replica without it could return the same number again.
     pub fn counters_ahead_of(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
         let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) {
             &[][..]
@@ -85,25 +83,24 @@ impl Delta {
             .map(|(row, _)| row)
     }
 
-    /// Whether a dot is one that its command gave and replaced.
+    /// Returns whether a superseded `dot` was issued by this delta's own command.
     pub fn passed(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
-    /// The dot that stands in clocks for its clear, or for a part without rows, so that `WAIT` can ask who has it. No version has that dot. A node of
-    /// 0.2.0 ignores it, and gains it with the next join of clocks.
+    /// Returns the dot that represents a range tombstone or a delta without rows in clocks, so that `WAIT` can check which
+    /// replicas have it. No version has this dot. A 0.2.0 node ignores it, and receives it with the next clock join.
     pub fn dot_of_clear(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
 
-    /// True when it changes nothing.
     pub fn is_empty(&self) -> bool {
         self.clear.is_none() && self.rows.is_empty()
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     pub fn weight(&self) -> usize {
         let change = |change: &RowChange| {
             change
@@ -118,7 +115,7 @@ impl Delta {
             .sum()
     }
 
-    /// The texts of its new versions that are not whole, each with its row and its dot.
+    /// Returns the new values that are not inline, each with its row key and dot.
     pub fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
@@ -128,7 +125,7 @@ impl Delta {
         })
     }
 
-    /// Appends the delta. Nothing may stand behind it: see [`Delta::read`].
+    /// Encodes the delta. It must come last in its message: see [`Delta::read`].
     pub fn put(&self, out: &mut impl BufMut) {
         put_region(self.region, out);
         out.put_u8(self.clear.is_some().into());
@@ -144,7 +141,8 @@ impl Delta {
         put_dots(out, self.first.as_slice());
     }
 
-    /// Reads what [`Delta::put`] wrote. It ends where its message or hint does, and an old one may lack `first`.
+    /// Decodes the output of [`Delta::put`]. An older encoding lacks `first`, which is detected by the end of the message or
+    /// hint.
     pub fn read(reader: &mut Reader) -> Decoded<Delta> {
         let region = read_region(reader)?;
         let clear = match reader.u8()? {
@@ -172,10 +170,10 @@ impl Delta {
     }
 }
 
-/// What a row takes in a delta beside its key and its data.
+/// The estimated overhead per row in a delta, excluding key and data.
 const ROW_BYTES: usize = 64;
 
-/// Whether a change adds to counters and sets nothing.
+/// Returns whether a change increments a counter and sets no value.
 pub(super) fn adds_shares(change: &RowChange) -> bool {
     let share = |version: &Version| matches!(version.payload, Payload::Share(_));
     let share_or_tombstone = |version: &Version| {
@@ -184,13 +182,13 @@ pub(super) fn adds_shares(change: &RowChange) -> bool {
     change.new.iter().any(share) && change.new.iter().all(share_or_tombstone)
 }
 
-/// Appends database (1 byte) and partition (2 bytes).
+/// Encodes the database (1 byte) and the partition (2 bytes).
 pub fn put_region(region: Region, out: &mut impl BufMut) {
     out.put_u8(region.db.0);
     out.put_u16(region.partition.0);
 }
 
-/// Reads what [`put_region`] wrote. Whether the partition exists is for the caller to check.
+/// Decodes the output of [`put_region`]. The caller must check that the partition exists.
 pub fn read_region(reader: &mut Reader) -> Decoded<Region> {
     Ok(Region {
         db: Db(reader.u8()?),

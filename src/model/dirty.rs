@@ -1,4 +1,4 @@
-//! What is remembered of a changed key until a Redis that follows this node has been told.
+//! Tracks a changed key until the change is sent to a Redis replica of this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,21 +16,20 @@ pub type FormerRows = BTreeMap<Bytes, Arc<Cell>>;
 /// A key that has changed.
 #[derive(Debug)]
 pub enum Dirty {
-    /// It is to be sent whole, or deleted.
+    /// The whole key must be resent or deleted.
     Whole,
-    /// It was a collection, and only some of its rows have changed.
+    /// Only some rows of a collection have changed.
     Rows {
-        /// What it was.
+        /// The key's type before the change.
         kind: Kind,
-        /// When it was to expire.
+        /// The key's expiry before the change.
         deadline: Deadline,
-        /// The rows.
         former: FormerRows,
     },
 }
 
 impl Dirty {
-    /// For a key that is about to change, by its head row.
+    /// Starts tracking a key, given its head row before the change.
     pub fn new(head: &Cell) -> Dirty {
         match kind_of_head(head, 0) {
             None | Some(Kind::Text) => Dirty::Whole,

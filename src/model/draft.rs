@@ -1,8 +1,8 @@
-//! A draft: rows being changed. It reads its own writes; nothing of it is seen by others until its delta is committed,
-//! and an error drops it whole.
+//! A draft holds uncommitted row changes. It reads its own writes, is invisible to other commands until its delta commits, and is
+//! discarded on error.
 //!
-//! A draft gives a dot to each version it makes and remembers what that version replaced. Versions that it makes and
-//! replaces itself never leave it, but their dots do, as superseded: so that clocks stay without gaps.
+//! A draft assigns a dot to each new version and records the versions that it replaces. A version that is created and replaced in
+//! the same draft is not replicated. Its dot is sent as superseded, so that clocks have no gaps.
 
 mod collections;
 mod expired;
@@ -47,34 +47,33 @@ use crate::ring::partition::Partitions;
 /// The region, time and dot counter that a draft starts from.
 #[derive(Debug, Clone, Copy)]
 pub struct DraftContext {
-    /// The region it changes.
     pub region: Region,
     /// The division of hash slots into partitions.
     pub partitions: Partitions,
-    /// Now, and the stamp of what it writes.
+    /// The current time, and the timestamp for the draft's writes.
     pub moment: Moment,
     /// The actor that issues the draft's dots.
     pub actor: ActorId,
-    /// The last counter given in the region: its first dot is the next one.
+    /// The last dot counter issued in the region. The draft continues from it.
     pub counter: u64,
-    /// Shares that began at or before this counter are not to be extended: the region was dropped since (see
-    /// rule 3 (counters)).
+    /// Counter shares that began at or before this dot counter must not be extended, because this node may have lost their latest
+    /// sums: see rule 3 (counters).
     pub forgot: u64,
 }
 
 /// What a write does to the time to live of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ttl {
-    /// A new one, or none: a new generation.
+    /// Replaces the time to live with a new deadline, or removes it.
     Set(Deadline),
-    /// The key keeps what it has.
+    /// Keeps the current time to live.
     Keep,
 }
 
 /// Why an increment was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IncrError {
-    /// The string there is no 64-bit integer.
+    /// The current value is not a 64-bit integer.
     NotAnInteger,
     /// The sum would not fit 64 bits.
     Overflow,
@@ -88,7 +87,7 @@ impl From<Fault> for IncrError {
     }
 }
 
-/// Rows being changed: of one region, or [of any](Draft::in_any_region).
+/// Uncommitted row changes in one region, or [in several](Draft::in_any_region).
 pub struct Draft<'a> {
     row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
@@ -98,47 +97,45 @@ pub struct Draft<'a> {
     names_unissued: bool,
 }
 
-/// A row as the draft has it.
+/// A row loaded into the draft, with its original and current content.
 struct Row {
     key: Bytes,
     before: Arc<Cell>,
     cell: Arc<Cell>,
     made: SmallVec<[Dot; 1]>,
     superseded: SmallVec<[Dot; 2]>,
-    /// A head row: there are, or were, collections under its key.
+    /// For a head row, whether the key has or had a collection.
     more: bool,
-    /// A head row: those collections, if the draft has changed them.
+    /// For a head row, the state of the key's collections if the draft has changed them.
     collections: Option<Box<Collections>>,
-    /// By which save it was kept last, and at which place there.
+    /// The number of the last savepoint that saved this row, and the row's index in that savepoint.
     kept: Option<(u32, usize)>,
 }
 
-/// What a draft has made of a key's collections.
+/// The state of a key's collections after the draft's changes.
 #[derive(Clone)]
 struct Collections {
-    /// Rows that were there before the draft are there no more.
+    /// Whether the draft has deleted all stored rows with a range tombstone.
     cleared: bool,
-    /// What there is now, of all kinds.
+    /// The current summary of each data type.
     parts: Parts,
 }
 
 /// A row that a draft changed.
 #[derive(Debug, Clone)]
 pub struct Changed {
-    /// Its encoded key.
+    /// The encoded row key.
     pub row: Bytes,
-    /// The cell as it was.
     pub before: Arc<Cell>,
-    /// The cell as it is to be.
     pub after: Arc<Cell>,
-    /// Dots of the versions that are new in it, and of those that were made and replaced on the way.
+    /// The dots that the draft issued for this row, including those that it superseded itself.
     pub made: SmallVec<[Dot; 1]>,
     /// Dots that the draft observed and replaced.
     pub superseded: SmallVec<[Dot; 2]>,
 }
 
 impl Changed {
-    /// The difference, as other replicas are told it.
+    /// Returns the change to send to other replicas.
     pub fn change(&self) -> RowChange {
         let new = self
             .after
@@ -153,7 +150,7 @@ impl Changed {
         }
     }
 
-    /// Whether it ended shares of a counter, rather than going on with them.
+    /// Returns whether the change removed a counter share, as SET or DEL does, instead of adding to it.
     pub fn takes_sums(&self) -> bool {
         let goes_on = |name: Dot| {
             self.after
@@ -170,14 +167,13 @@ impl Changed {
         taken.filter_map(share_of).any(|(name, _)| !goes_on(name))
     }
 
-    /// Dots that were there before and still are: what the change saw and left.
+    /// Returns the dots of the versions that the change left in place.
     pub fn kept(&self) -> impl Iterator<Item = Dot> + '_ {
         self.before.dots().filter(|dot| self.after.holds(*dot))
     }
 }
 
 impl<'a> Draft<'a> {
-    /// A draft without changes.
     pub fn new(
         row_source: &'a mut dyn RowSource,
         sealer: &'a Sealer,
@@ -201,23 +197,23 @@ impl<'a> Draft<'a> {
         &self.rows
     }
 
-    /// Whether the command looked at a row before it decided what to do: everything but a plain SET does, and a PUT or
-    /// DEL with a client's context, which says what it replaces.
+    /// Returns whether the command's effect depends on a row that it read. This holds for all writes except a plain SET, and a
+    /// PUT or DEL with a client context.
     pub fn is_conditional(&self) -> bool {
         self.has_read
     }
 
-    /// Whether a client's context named a dot of this actor that it has not given yet: rule 6 (amnesia).
+    /// Returns whether a client context contained a dot that this actor has not issued yet: see rule 6 (amnesia).
     pub fn names_unissued(&self) -> bool {
         self.names_unissued
     }
 
-    /// The context that a client gave back for `key`.
+    /// Verifies and decodes the causal context that a client sent for `key`.
     pub fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
         Context::open(text, self.sealer, self.scope.context().region.db, key)
     }
 
-    /// The context of having read `key` as the draft has it.
+    /// Returns a signed causal context for `key`, including the draft's changes.
     pub fn seal(&mut self, key: &[u8]) -> Result<String, Fault> {
         self.has_read = true;
         let (sealer, db) = (self.sealer, self.scope.context().region.db);
@@ -230,7 +226,6 @@ impl<'a> Draft<'a> {
         .seal(sealer, db, key))
     }
 
-    /// The database that it changes.
     pub fn db(&self) -> Db {
         self.scope.context().region.db
     }
@@ -240,12 +235,11 @@ impl<'a> Draft<'a> {
         self.scope.context().moment.now
     }
 
-    /// The settings of streams.
     pub fn stream_settings(&self) -> StreamSettings {
         self.row_source.stream_settings()
     }
 
-    /// Has `OBJECT IDLETIME` or `OBJECT FREQ` go on from what another server knew of a key.
+    /// Sets a restored key's idle time or access frequency, as reported by `OBJECT IDLETIME` and `OBJECT FREQ`.
     pub fn restore_usage(&self, key: &[u8], idle_seconds: Option<u64>, frequency: Option<u8>) {
         let last_ms =
             idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
@@ -261,13 +255,12 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// The dot of the next version that is written under `key`: what is named by it shares its name with nothing else.
+    /// Returns the dot that the next write to `key` will get. Callers can derive unique element names from it.
     pub fn next_dot(&mut self, key: &[u8]) -> Result<Dot, Fault> {
         let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
         Ok(Dot::new(actor, counter + 1))
     }
 
-    /// Whether `key` is there.
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
         let now = self.now();
@@ -276,7 +269,7 @@ impl<'a> Draft<'a> {
         Ok(text || (row.more && self.kind(key)?.is_some()))
     }
 
-    /// When `key` ends; none when it is absent.
+    /// Returns the expiry of `key`, or `None` if the key does not exist.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         self.has_read = true;
         let now = self.now();
@@ -293,19 +286,19 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// The cell of `key` as the draft has it.
+    /// Returns the cell of `key`, including the draft's changes.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
         Ok(self.row(key)?.cell.clone())
     }
 
-    /// The cell of `key` as it is stored. Reading it does not make the command conditional.
+    /// Returns the committed cell of `key`. This read does not affect [`Draft::is_conditional`].
     pub fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.head(&row)
     }
 
-    /// All that is visible of `key`.
+    /// Returns the visible string values of `key` with their deadlines.
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
         self.has_read = true;
         let now = self.now();
@@ -313,12 +306,12 @@ impl<'a> Draft<'a> {
         Ok(Image::of(&*self.load_cell(cell)?, now))
     }
 
-    /// Writes a string in place of all that is there.
+    /// Replaces all content of `key` with a string.
     pub fn set(&mut self, key: &[u8], data: Bytes, ttl: Ttl) -> Result<(), Fault> {
         self.set_text(key, data.into(), ttl)
     }
 
-    /// Like [`Draft::set`], for a text that is whole or open.
+    /// Like [`Draft::set`], but also accepts a large value that is opened for reading.
     pub fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
         let at = self.editor().locate(key)?;
@@ -330,9 +323,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes what a command made of the string that it read, as APPEND does: in place of that one,
-    /// with its time to live. Siblings stay: nothing of them is in what is written, and a client
-    /// may have been told that they are safe.
+    /// Replaces the string that the command read and keeps its time to live, as APPEND does. Siblings are kept, because the new
+    /// value does not include them and they may be acknowledged writes.
     pub fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
         self.amend_text(key, data.into())
     }
@@ -346,7 +338,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Adds `by` to the integer at `key` (0 if absent) and answers the sum. Concurrent increments elsewhere all count.
+    /// Adds `by` to the integer at `key` (0 if absent), and returns the sum. Concurrent increments on other nodes are preserved.
     pub fn increment(&mut self, key: &[u8], by: i64) -> Result<i64, IncrError> {
         self.has_read = true;
         if self.row(key)?.more {
@@ -355,7 +347,7 @@ impl<'a> Draft<'a> {
         self.edit(key)?.increment(by)
     }
 
-    /// Removes `key`; says whether it was there.
+    /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
@@ -369,7 +361,7 @@ impl<'a> Draft<'a> {
         Ok(true)
     }
 
-    /// Gives `key` a deadline, or takes it away; says whether the key is there.
+    /// Sets or removes the deadline of `key`, and returns whether the key exists.
     pub fn expire(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         self.has_read = true;
         if self.row(key)?.more {
@@ -383,7 +375,7 @@ impl<'a> Draft<'a> {
         Ok(true)
     }
 
-    /// Writes an image in place of all that is there: its values become siblings here too.
+    /// Replaces all content of `key` with the values in `image`, preserving siblings.
     pub fn put_image(&mut self, key: &[u8], image: &Image) -> Result<(), Fault> {
         if self.row(key)?.more {
             self.end_collections(key, Ttl::Set(Deadline::Never))?;
@@ -392,7 +384,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes a string in place of exactly what `context` names; the rest stay as siblings.
+    /// Writes a string that supersedes exactly the versions in `context`. Other versions remain as siblings.
     pub fn put_with_context(
         &mut self,
         key: &[u8],
@@ -406,7 +398,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Removes exactly what `context` names; says whether anything of the key is left to see.
+    /// Removes exactly the versions in `context`, and returns whether the key still exists.
     pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
         self.check_issued(key, context)?;
         self.editor().clear_named(key, context)?;
@@ -418,8 +410,8 @@ impl<'a> Draft<'a> {
         Ok(row.visible().is_some())
     }
 
-    /// Removes what has expired under `key` (its deadline has passed); says whether there was anything. Of fields that ended by
-    /// themselves only those go that `may`.
+    /// Deletes the expired data of `key`, and returns whether there was any. A field with its own deadline is deleted only if
+    /// `may` accepts it.
     pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
@@ -434,7 +426,7 @@ impl<'a> Draft<'a> {
         Ok(true)
     }
 
-    /// How many versions `key` would be left with: for the limit on siblings.
+    /// Returns the number of concurrent values of `key`, for enforcing the sibling limit.
     pub fn siblings(&mut self, key: &[u8]) -> Result<usize, Fault> {
         Ok(self
             .row(key)?
@@ -445,7 +437,7 @@ impl<'a> Draft<'a> {
             .count())
     }
 
-    /// What changed, and the last counter that was given.
+    /// Returns the changed rows and the last dot counter issued.
     pub fn finish(self) -> (SmallVec<[Changed; 1]>, u64) {
         if invariant::is_checking() {
             self.rows
@@ -469,7 +461,7 @@ impl<'a> Draft<'a> {
         Ok(self.rows.edit(at, &mut self.scope))
     }
 
-    /// Refuses a context that knows of this node what this node does not.
+    /// Rejects a context that contains a dot which this actor has not issued yet.
     fn check_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
         let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
         let shares = context
@@ -491,7 +483,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Rows that are found faster by a walk.
+/// Up to this many rows, a linear search is faster than a map.
 const FEW: usize = 16;
 
 impl Row {
@@ -499,7 +491,7 @@ impl Row {
         !self.made.is_empty() || !self.superseded.is_empty()
     }
 
-    /// Checks that the row's delta will make of other replicas' rows what the draft made of this one.
+    /// Asserts that the row's delta reproduces the draft's change on other replicas.
     fn check(&self, context: &DraftContext) {
         let DraftContext {
             actor,
@@ -565,7 +557,7 @@ impl Row {
         }
     }
 
-    /// Takes out the versions that `replaced` names, and remembers their dots. What ended a collection stays: see
+    /// Removes the versions that match `replaced`, and records their dots as superseded. Range tombstones are kept: see
     /// [`Row::supersede_clears`].
     fn supersede(&mut self, replaced: impl Fn(&Version) -> bool) {
         let replaced = |version: &Version| {
@@ -581,7 +573,7 @@ impl Row {
         );
         match self.superseded.len() - before {
             0 => {}
-            // All of them: nothing of a cell that readers share need be copied.
+            // All versions are removed, so avoid cloning a cell that readers share.
             all if all == self.cell.versions().len() && self.cell.summary().is_none() => {
                 self.cell = Arc::default()
             }
@@ -589,7 +581,7 @@ impl Row {
         }
     }
 
-    /// Names dots as superseded that need not be here.
+    /// Records dots as superseded, even if this replica does not hold their versions.
     fn mark_superseded(&mut self, dots: impl Iterator<Item = Dot>) {
         for dot in dots {
             if !self.superseded.contains(&dot) {
@@ -599,11 +591,11 @@ impl Row {
     }
 }
 
-/// A row together with what gives its versions their dots.
+/// A row being edited, with the context that issues dots for new versions.
 struct Edit<'d> {
     row: &'d mut Row,
     context: &'d mut DraftContext,
-    /// When the key of an element's row ends.
+    /// For an element row, the expiry of its key.
     key_ends: Deadline,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of drafts: what they read back, which dots they give, and what two replicas make of their changes.
+//! Tests of drafts: reading uncommitted writes, issuing dots, and convergence of two replicas.
 
 use std::collections::HashMap;
 
@@ -52,7 +52,7 @@ impl Rows {
         }
     }
 
-    /// Runs a draft and commits it; the changes are for the other replica.
+    /// Runs and commits a draft, and returns the changes to apply on the other replica.
     fn edit(&mut self, share: impl FnOnce(&mut Draft)) -> Vec<Changed> {
         self.edit_at(NOW, share)
     }
@@ -159,7 +159,7 @@ fn a_draft_reads_its_own_writes() {
 }
 
 #[test]
-fn versions_made_and_replaced_in_one_draft_leave_only_their_dots() {
+fn versions_overwritten_within_a_draft_are_replicated_only_as_superseded_dots() {
     let mut rows = Rows::new(1);
     let changed = rows.edit(|draft| {
         ["a", "b", "c"]
@@ -179,7 +179,7 @@ fn versions_made_and_replaced_in_one_draft_leave_only_their_dots() {
 }
 
 #[test]
-fn a_draft_that_changes_nothing_gives_no_dot_and_no_change() {
+fn no_op_writes_produce_no_change_and_do_not_advance_the_dot_counter() {
     let mut rows = Rows::new(1);
     let changed = rows.edit(|draft| {
         assert_eq!(draft.remove(b"k"), Ok(false));
@@ -191,7 +191,7 @@ fn a_draft_that_changes_nothing_gives_no_dot_and_no_change() {
 }
 
 #[test]
-fn a_store_that_fails_is_a_fault_of_every_verb() {
+fn draft_reads_and_writes_propagate_store_errors() {
     let mut rows = Rows::new(1);
     rows.broken = true;
     let sealer = sealer();
@@ -209,7 +209,7 @@ fn a_store_that_fails_is_a_fault_of_every_verb() {
 }
 
 #[test]
-fn an_increment_refuses_words_and_what_does_not_fit() {
+fn increment_rejects_non_integers_and_overflow() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
         set(draft, "word", "one");
@@ -223,7 +223,7 @@ fn an_increment_refuses_words_and_what_does_not_fit() {
 
 /// After an unclean stop the stored sum may be lower than the one that peers have, so the share must not be extended.
 #[test]
-fn an_actor_extends_its_own_share_and_begins_one_after_it_forgot() {
+fn an_actor_reuses_its_counter_share_but_starts_a_new_one_after_data_loss() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 2), Ok(2)));
     rows.edit(|draft| assert_eq!(draft.increment(b"k", 3), Ok(5)));
@@ -239,7 +239,7 @@ fn an_actor_extends_its_own_share_and_begins_one_after_it_forgot() {
 }
 
 #[test]
-fn a_deleted_counter_leaves_a_counter_tombstone_only_for_the_shares_of_others() {
+fn deleting_a_counter_leaves_a_tombstone_only_for_other_actors_increments() {
     let (mut mine, mut theirs) = (Rows::new(1), Rows::new(2));
     mine.edit(|draft| {
         draft.increment(b"k", 2).unwrap();
@@ -261,7 +261,7 @@ fn a_deleted_counter_leaves_a_counter_tombstone_only_for_the_shares_of_others() 
 }
 
 #[test]
-fn a_counter_that_is_set_again_and_again_remembers_nothing_of_its_own_shares() {
+fn repeated_set_and_increment_by_one_actor_leaves_no_counter_metadata() {
     let mut rows = Rows::new(1);
     for _ in 0..50 {
         rows.edit(|draft| {
@@ -283,7 +283,7 @@ fn a_counter_that_is_set_again_and_again_remembers_nothing_of_its_own_shares() {
 }
 
 #[test]
-fn what_has_expired_is_reaped_once_and_a_new_value_owes_it_nothing() {
+fn an_expired_key_is_deleted_once_and_a_new_value_does_not_inherit_its_ttl() {
     let mut rows = Rows::new(1);
     let until = |draft: &mut Draft, at| {
         draft
@@ -307,7 +307,7 @@ fn what_has_expired_is_reaped_once_and_a_new_value_owes_it_nothing() {
 }
 
 #[test]
-fn keeping_the_time_to_live_of_a_counter_moves_it_into_the_value() {
+fn overwriting_a_counter_with_keepttl_stores_the_deadline_in_the_new_value() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
         draft.increment(b"k", 5).unwrap();
@@ -320,9 +320,9 @@ fn keeping_the_time_to_live_of_a_counter_moves_it_into_the_value() {
 
 /// The value that APPEND reads may be unacknowledged; replacing its siblings too would lose acknowledged data.
 #[test]
-fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
+fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
-    // The other's clock shares a minute ahead.
+    // The other replica's clock is a minute ahead.
     let ahead = other.edit_at(NOW + 60_000, |draft| set(draft, "k", "ahead;"));
     one.edit(|draft| set(draft, "k", "behind;"));
     ahead.iter().for_each(|changed| one.apply(changed));
@@ -345,7 +345,7 @@ fn what_is_amended_leaves_its_siblings_and_stays_in_front_of_them() {
 }
 
 #[test]
-fn what_is_amended_ends_when_what_it_replaces_would_have() {
+fn append_keeps_the_deadline_of_the_value_that_it_replaces() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
         draft
@@ -364,7 +364,7 @@ fn what_is_amended_ends_when_what_it_replaces_would_have() {
 }
 
 #[test]
-fn an_image_takes_siblings_and_deadlines_to_another_key() {
+fn copying_a_key_preserves_siblings_and_deadlines() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
         draft
@@ -384,7 +384,7 @@ fn an_image_takes_siblings_and_deadlines_to_another_key() {
 }
 
 #[test]
-fn a_context_replaces_what_it_names_also_what_has_not_arrived() {
+fn a_write_with_a_context_supersedes_versions_that_arrive_later() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
     let early = one.edit(|draft| set(draft, "k", "early"));
     let text = one.read(|draft| draft.seal(b"k").unwrap());
@@ -404,7 +404,7 @@ fn a_context_replaces_what_it_names_also_what_has_not_arrived() {
 }
 
 #[test]
-fn a_context_that_names_a_dot_this_node_never_gave_is_a_fault() {
+fn a_context_with_a_dot_that_this_node_never_issued_is_rejected() {
     let mut rows = Rows::new(1);
     let context = Context {
         dots: vec![Dot::new(ActorId(1), 9)],
@@ -422,7 +422,7 @@ fn a_context_that_names_a_dot_this_node_never_gave_is_a_fault() {
     });
 }
 
-/// One thing that a command may do to a key.
+/// An operation on a key.
 #[derive(Debug, Clone)]
 enum Verb {
     Set(i64),
@@ -483,7 +483,7 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
     }
 }
 
-/// Whose turn, when, and what is done in one draft; `None` is a meeting of both.
+/// The replica, time offset and operations of one draft. `None` synchronizes the two replicas.
 type Step = Option<(bool, u64, Vec<(bool, Verb)>)>;
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -498,7 +498,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     )
 }
 
-/// Whether a dot is in a change, as new or as superseded.
+/// Returns whether a dot is in a change, as new or as superseded.
 fn names(changed: &[Changed], dot: Dot) -> bool {
     changed.iter().map(Changed::change).any(|change| {
         change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
@@ -509,7 +509,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn every_dot_is_named_and_two_replicas_that_met_are_equal(steps in steps()) {
+    fn changes_include_every_issued_dot_and_replicas_converge_after_a_sync(steps in steps()) {
         let mut sides = [Rows::new(1), Rows::new(2)];
         let mut untold: [Vec<Changed>; 2] = Default::default();
         for step in steps.iter().chain([&None]) {

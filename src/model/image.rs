@@ -1,4 +1,4 @@
-//! An image: all that is visible of a key, taken out of its row, so that it can be written under another name.
+//! An image is a copy of a key's visible values that can be written to another key.
 
 use bytes::Bytes;
 
@@ -9,14 +9,14 @@ use crate::causality::expiry::Deadline;
 /// The visible values of a key with their deadlines. A counter is flattened to its number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
-    /// What a plain read answers.
+    /// The value that a plain read returns.
     pub winner: (Bytes, Deadline),
     /// The other siblings.
     pub siblings: Vec<(Bytes, Deadline)>,
 }
 
 impl Image {
-    /// The image of a [loaded](super::ReadText::load_cell) cell at `now`; none when the key is absent.
+    /// Returns the visible values of a [loaded](super::ReadText::load_cell) cell at `now`, or `None` if the key is absent.
     pub fn of(cell: &Cell, now: u64) -> Option<Image> {
         let visible = Visible::of(cell.versions(), now)?;
         let first = visible.winner().map(|(version, _)| version.dot);

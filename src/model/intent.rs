@@ -1,6 +1,6 @@
-//! Intents and fences: what owners store of a step before it is committed. See rule 17 (intents) and rule 18 (fences).
+//! Intents and fences: the records that owners store to commit a step atomically. See rule 17 (intents) and rule 18 (fences).
 //!
-//! Both have one encoding for the disk and for peers.
+//! Intents and fences use the same encoding on disk and on the wire.
 
 use bytes::{Bytes, BytesMut};
 
@@ -16,17 +16,16 @@ use crate::causality::{Clock, Dot, Text};
 use crate::ring::Token;
 use crate::ring::partition::Partitions;
 
-/// The name of a key's lock. Keys with equal tokens share one.
+/// Identifies a key's lock. Keys with equal tokens share a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub Db, pub Token);
 
 impl KeyId {
-    /// Of the key that a row belongs to.
+    /// Returns the lock id of the key that `row` belongs to.
     pub fn of_row(row: &[u8]) -> Option<KeyId> {
         Some(KeyId(Db(*row.first()?), RowKey::token_of(row)?))
     }
 
-    /// The region of the key.
     pub fn region(self, partitions: Partitions) -> Region {
         Region {
             db: self.0,
@@ -35,53 +34,54 @@ impl KeyId {
     }
 }
 
-/// A step's share of one region. The step commits if and only if each of its parts is chosen.
+/// The part of an atomic step that falls in one region. The step commits if and only if every part is chosen, that is, stored by
+/// a majority of its owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Part {
-    /// The region.
     pub region: Region,
-    /// The term under which its coordinator proposes it.
+    /// The term in which the coordinator proposes this part.
     pub term: Term,
-    /// The last dot of its delta. It enters a clock only if the step has committed.
+    /// The last dot of this part's delta. It is added to a clock only if the step has committed.
     pub dot: Dot,
 }
 
 impl Part {
-    /// Whether a majority of owners decides on it. Otherwise it has no term: see rule 20 (sloppy parts).
+    /// Returns whether a majority of the owners decides this part. A part written to a sloppy quorum has no term: see rule 20
+    /// (sloppy parts).
     pub fn is_fenced(&self) -> bool {
         self.term != Term::NONE
     }
 }
 
-/// The parts of a step that have the same owners, with their deltas.
+/// A prepared write: the parts of an atomic step that have the same owners, with their deltas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
     /// The first part, which identifies the intent.
     pub id: Part,
-    /// Its other parts.
+    /// The intent's parts after the first.
     pub further: Vec<Part>,
     /// The parts in the step's other intents.
     pub elsewhere: Vec<Part>,
-    /// The replies to forwarded commands: for each the number of its attempt, then the encoded reply.
+    /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply.
     pub replies: Bytes,
-    /// The large values of the deltas, and last the encoded deltas, in which a loan stands for the piece of its number.
+    /// The deltas' large values, followed by the encoded deltas, which refer to those values by index.
     pub pieces: Vec<Text>,
 }
 
 impl Intent {
-    /// Its own parts.
+    /// Returns the parts stored in this intent.
     pub fn parts(&self) -> impl Iterator<Item = &Part> {
         std::iter::once(&self.id).chain(&self.further)
     }
 
-    /// The terms of its own parts.
+    /// Returns the partition and term of each part in this intent that has a term.
     pub fn terms(&self) -> impl Iterator<Item = (Partition, Term)> {
         self.parts()
             .filter(|part| part.is_fenced())
             .map(|part| (part.region.partition, part.term))
     }
 
-    /// All parts that decide on its step.
+    /// Returns the parts, across all intents, that determine whether the step commits.
     pub fn step(&self) -> Vec<Part> {
         self.parts()
             .chain(&self.elsewhere)
@@ -90,12 +90,12 @@ impl Intent {
             .collect()
     }
 
-    /// Whether a piece is in a blob, here or at a peer.
+    /// Returns whether any of the intent's data is in a local or remote blob.
     pub fn is_large(&self) -> bool {
         self.pieces.iter().any(|piece| piece.large().is_some())
     }
 
-    /// The pieces for these deltas.
+    /// Encodes `deltas` in the format of [`Intent::pieces`].
     pub fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
         let mut pieces = Vec::new();
         let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::weight).sum());
@@ -117,7 +117,7 @@ impl Intent {
         Ok(pieces)
     }
 
-    /// The delta of each part. Blocks if it is large.
+    /// Decodes the delta of each part. May block on disk for a large intent.
     pub fn deltas(&self) -> Result<Vec<Delta>, Fault> {
         let invalid = || Fault::Store("an intent cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
@@ -148,12 +148,12 @@ pub fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
         .find_map(|(number, reply)| (number == attempt).then_some(reply))
 }
 
-/// A text that stands for `len` bytes which are found by `number`.
+/// Creates a placeholder for a value of `len` bytes with the id `number`.
 pub fn reference(number: u64, len: usize) -> Text {
     LargeText::Lent(Loan { number, len }).into()
 }
 
-/// Gives the pieces of a delta's new values another form. `other` also gets the row of each.
+/// Calls `other` with the row key and each piece of the delta's new values, and substitutes any representation that it returns.
 pub fn replace_pieces(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
@@ -166,8 +166,8 @@ pub fn replace_pieces(
     Ok(())
 }
 
-/// Gives the changes of a region one more dot if there are none, or if a row only loses versions. So every part has a dot, and
-/// a clock shows `WAIT` whether its replica has a removal.
+/// Issues an extra dot if the region has no changes or a row only loses versions. Every part of a step thus has a dot, and `WAIT`
+/// can see from a clock whether a replica has applied a deletion.
 pub fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     if let Some(row) = changed.iter_mut().find(|row| row.made.is_empty()) {
@@ -177,7 +177,7 @@ pub fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
     }
 }
 
-/// The delta of [marked](mark) changes whose dots begin at `first`.
+/// Builds the delta for changes that have passed through [`mark`] and whose dots begin at `first`.
 pub fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
@@ -192,26 +192,25 @@ pub fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
     }
 }
 
-/// A coordinator's decision on all parts that were proposed in a region before its term.
+/// A new coordinator's decision to keep or reject each write proposed in a region in earlier terms.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence {
-    /// Its term.
     pub term: Term,
-    /// Has the dots of the parts that are chosen.
+    /// Contains the dots of the earlier proposals that are kept.
     pub kept: Clock,
 }
 
 impl Fence {
-    /// Whether it rules out that a part is chosen.
+    /// Returns whether `part` was proposed in an earlier term and this fence has not kept it.
     pub fn rejects(&self, part: &Part) -> bool {
         part.term < self.term && !self.kept.contains(part.dot)
     }
 }
 
-/// What a draft needs to issue dots for a region's coordinator.
+/// The state that a draft needs to issue dots on behalf of a region's coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DotSource {
-    /// The dot before the first that it may issue.
+    /// The last dot already issued. The draft continues after it.
     pub last: Dot,
     /// See [`DraftContext::forgot`](super::DraftContext::forgot).
     pub forgot: u64,

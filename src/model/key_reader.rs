@@ -17,36 +17,37 @@ use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::expiry::{Deadline, of_whole};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
-/// Rows of a page where nobody says how many: enough that most collections are one page.
+/// The default number of rows per page. Most collections fit in one page.
 pub const PAGE: usize = 256;
 
-/// What lies so near to an end is walked to: its place need not be counted.
+/// An element within this distance of either end is found by scanning, without a rank lookup.
 pub const NEAR: u64 = 32;
 
-/// What a key holds at a moment.
+/// The data types that a key holds at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyContents {
     /// A string or counter.
     pub text: bool,
-    /// Collections, ascending by kind.
+    /// The key's collections, sorted by type.
     pub parts: SmallVec<[HeldKind; 1]>,
     /// When the collections end.
     pub ends: Deadline,
 }
 
-/// What a key holds of one kind.
+/// The type and size of one collection under a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldKind {
     /// Which kind.
     pub kind: Kind,
     /// How many elements.
     pub count: u64,
-    /// Elements written until then have ended with the key, and are not counted.
+    /// Elements written at or before this time have expired with the key, and are not counted.
     pub hidden_until: Option<u64>,
 }
 
 impl KeyContents {
-    /// The kind that answers plain commands: of several the greatest. None when the key is absent.
+    /// Returns the type that ordinary commands see, which is the greatest `Kind` if there are several. Returns `None` if the key
+    /// is absent.
     pub fn kind(&self) -> Option<Kind> {
         self.parts
             .last()
@@ -60,8 +61,7 @@ impl KeyContents {
     }
 }
 
-/// What a key is to plain commands, as far as its head row tells: elements with deadlines of their own are there until
-/// they are reaped.
+/// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = of_whole(head.versions()).ms().filter(|ms| *ms < now);
     let there = |part: &&KindSummary| part.is_there() && past.is_none_or(|past| part.latest > past);
@@ -72,27 +72,27 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     last.map(|part| part.kind).or_else(text)
 }
 
-/// When a key was last written, in milliseconds since the epoch.
+/// Returns a key's last write time, in milliseconds since the epoch.
 pub fn written_ms(head: &Cell) -> Option<u64> {
     let parts = head.summary().into_iter().flat_map(|it| &it.parts);
     let versions = head.versions().iter().map(|version| version.stamp.ms());
     versions.chain(parts.map(|part| part.latest)).max()
 }
 
-/// Whether a key was there until its deadline, and nothing has taken its place.
+/// Returns whether a key has expired and has not been deleted or overwritten yet.
 pub fn has_ended(head: &Cell, now: u64) -> bool {
     let may_end = |version: &Version| match &version.payload {
         Payload::Value(value) => value.deadline.is_some(),
         Payload::Expiry(expiry) => expiry.deadline.is_some(),
         _ => false,
     };
-    // At time 0 nothing has ended: what is there is all that was.
+    // Evaluating at time 0 ignores expiry.
     head.versions().iter().any(may_end)
         && kind_of_head(head, now).is_none()
         && kind_of_head(head, 0).is_some()
 }
 
-/// Whether a key has ended or one of its fields may have, and is still stored.
+/// Returns whether a stored key has expired or may have expired fields.
 #[inline]
 pub fn has_expired_part(head: &Cell, now: u64) -> bool {
     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
@@ -102,7 +102,7 @@ pub fn has_expired_part(head: &Cell, now: u64) -> bool {
             .is_some_and(|summary| summary.parts.iter().any(is_due))
 }
 
-/// When something of a key ends next, as far as its head row tells.
+/// Returns the earliest deadline of a key or its fields, according to the head row.
 pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
@@ -121,14 +121,14 @@ pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
 /// An element that is there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Element {
-    /// What it is called: a member, a field, a position.
+    /// The encoded member, field or list position.
     pub name: Bytes,
-    /// Its versions, with their texts whole.
+    /// The element's versions, with large values fully loaded.
     pub cell: Arc<Cell>,
 }
 
 impl Element {
-    /// Its value: the winner, with what counters add.
+    /// Returns the element's winning value, including counter increments.
     pub fn text(&self, now: u64) -> Bytes {
         Visible::of(self.cell.versions(), now)
             .map(|visible| visible.text().whole().clone())
@@ -143,12 +143,12 @@ impl Element {
     }
 }
 
-/// From where to where a page goes, in the order of elements.
+/// A half-open range of element names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Span<'a> {
-    /// The first that may be in it.
+    /// The inclusive start.
     pub from: &'a [u8],
-    /// The first that is not; none: to the end.
+    /// The exclusive end, or `None` for the end of the collection.
     pub to: Option<&'a [u8]>,
 }
 
@@ -157,7 +157,7 @@ impl<'a> Span<'a> {
         Span { from, to }
     }
 
-    /// The first row of a key's that may be in it, and the first that is not.
+    /// Converts the span to a half-open range of row keys.
     fn rows(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
         let to = self.to.map_or_else(
             || RowKey::after_tag(head, tag),
@@ -167,36 +167,36 @@ impl<'a> Span<'a> {
     }
 }
 
-/// Bytes of a time at the beginning of an index row by ends.
+/// The length of the deadline prefix in the name of an expiry index row.
 const END_BYTES: usize = 8;
 
-/// Elements of a page, and where to go on if there may be more.
+/// A page of elements, and a cursor if there may be more.
 pub type Elements = (Vec<Element>, Option<Bytes>);
 
-/// A row of a collection, to be written under another name.
+/// A collection row that is being copied to another key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedElement {
     /// What it is.
     pub tag: Tag,
     /// Its element.
     pub name: Bytes,
-    /// What it says: siblings and all.
+    /// The element's visible values, including siblings.
     pub image: Image,
 }
 
-/// What is known of each kind.
+/// A key's summaries, one per data type.
 pub type Parts = SmallVec<[KindSummary; 1]>;
 
-/// What a key's head row tells.
+/// A key's head row with the summaries of its collections.
 pub struct HeadFacts {
     /// The row.
     pub head: Arc<Cell>,
-    /// What is known of the key's collections, where a draft has changed them: else it is what the row's key summary says.
+    /// The summaries as changed by a draft. If `None`, the head row's stored summary applies.
     pub changed: Option<Parts>,
 }
 
 impl HeadFacts {
-    /// What is known of the key's collections, all deadlines aside.
+    /// Returns the summaries of the key's collections, ignoring expiry.
     pub fn parts(&self) -> &[KindSummary] {
         let stored = || {
             self.head
@@ -207,32 +207,31 @@ impl HeadFacts {
     }
 }
 
-/// Exported elements of a page, and where to go on if there may be more.
+/// A page of exported elements, and a cursor if there may be more.
 pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
-/// Reading a key's rows. The texts of all but head rows come whole.
+/// Read access to a key's rows. Large values are fully loaded, except in head rows.
 pub trait KeyReader: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
-    /// A number for drawing at random.
+    /// Returns a random number.
     fn chance(&mut self) -> u64;
 
-    /// Up to which sizes collections count as compact.
+    /// Returns the size limits of Redis' compact encodings.
     fn compact_limits(&mut self) -> CompactLimits;
 
     /// The key's head row.
     fn head_row(&self, key: &[u8]) -> Bytes;
 
-    /// A row, without what its key's clearing hides.
+    /// Reads a row, excluding versions hidden by a range tombstone.
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
-    /// Rows of `[from, to)` of one key, ascending, without what its clearing hides; `limit` of those that are stored. With
-    /// them where to go on if there may be more.
+    /// Reads up to `limit` stored rows of one key in `[from, to)`, ascending, excluding versions hidden by a range tombstone.
+    /// Also returns a cursor if there may be more.
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
-    /// before which to continue.
+    /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// See [`RowSource::outermost`](super::RowSource::outermost).
@@ -248,10 +247,10 @@ pub trait KeyReader: ReadText {
     /// See [`RowSource::at_rank`](super::RowSource::at_rank).
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
-    /// A key's head row, and what is known of its collections.
+    /// Returns a key's head row and the summaries of its collections.
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
 
-    /// What is known of the key's part of `kind`.
+    /// Returns the summary of the key's collection of type `kind`.
     fn part(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
         Ok(self
             .known(key)?
@@ -282,7 +281,7 @@ pub trait KeyReader: ReadText {
         })
     }
 
-    /// What is to be seen of a part whose deadline has passed at `past`, if it has.
+    /// Counts the unexpired elements of a collection. `past` is the key's deadline if that has passed.
     fn held(
         &mut self,
         key: &[u8],
@@ -308,7 +307,7 @@ pub trait KeyReader: ReadText {
                 .count
                 .saturating_sub(self.ended(key, kind, u64::MAX)?.len() as u64),
             Some(_) => {
-                // Some ended with the key and some were written after that: only a walk can tell.
+                // Some elements expired with the key and others were written later, so counting needs a scan.
                 let mut count = 0;
                 self.each(key, held, |_| {
                     count += 1;
@@ -320,7 +319,7 @@ pub trait KeyReader: ReadText {
         Ok((count > 0 || part.side > 0).then_some(HeldKind { count, ..held }))
     }
 
-    /// Names of elements that had ends of their own, which have passed, and that are not reaped yet; at most so many.
+    /// Returns the names of up to `most` hash fields that have expired but are not deleted yet.
     fn ended(&mut self, key: &[u8], kind: Kind, most: u64) -> Result<Vec<Bytes>, Fault> {
         let mut ended = Vec::new();
         if kind != Kind::Hash {
@@ -335,7 +334,7 @@ pub trait KeyReader: ReadText {
                 let index = RowKey::element_of(&row);
                 let name = index.slice(END_BYTES.min(index.len())..);
                 let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
-                // What is being changed has its index row as it was.
+                // Check the element itself, because its index row may predate an uncommitted change.
                 let there = |at| Visible::of(cell.versions(), at).is_some();
                 if there(0) && !there(now) && (ended.len() as u64) < most {
                     ended.push(name);
@@ -346,10 +345,10 @@ pub trait KeyReader: ReadText {
         Ok(ended)
     }
 
-    /// What `key` holds of `kind`; none when it is absent.
+    /// Opens the collection of type `kind` at `key`. Returns `None` if the key does not exist.
     ///
     /// # Errors
-    /// [`Fault::WrongKind`] when plain commands find another kind there.
+    /// [`Fault::WrongKind`] if the key holds another type.
     fn open(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
         let holds = self.holds(key)?;
         match holds.kind() {
@@ -359,7 +358,7 @@ pub trait KeyReader: ReadText {
         }
     }
 
-    /// An element of what was opened, if it is there.
+    /// Looks up an element of a collection by name.
     fn element(
         &mut self,
         key: &[u8],
@@ -385,7 +384,7 @@ pub trait KeyReader: ReadText {
         }))
     }
 
-    /// Elements of what was opened, in order, about `limit` of them.
+    /// Reads about `limit` elements of a collection in ascending order.
     fn page(
         &mut self,
         key: &[u8],
@@ -413,8 +412,8 @@ pub trait KeyReader: ReadText {
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
-    /// Elements of what was opened from the end of a span, descending, about `limit` of them; with them before which to go
-    /// on, if there may be more.
+    /// Reads about `limit` elements from the end of `span`, descending. If there may be more, also returns the end of the next
+    /// page.
     fn page_back(
         &mut self,
         key: &[u8],
@@ -442,7 +441,7 @@ pub trait KeyReader: ReadText {
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
-    /// The first element of what was opened, or the last, if it is known without reading any: else a page tells.
+    /// Returns the first or last element if it is cached. On `None`, the caller must read a page.
     fn outermost(
         &mut self,
         key: &[u8],
@@ -455,7 +454,7 @@ pub trait KeyReader: ReadText {
         Ok(known.and_then(|row| Element::visible(row, held, now)))
     }
 
-    /// How many rows of `tag` stand before `name`, be it there or not, of what was opened.
+    /// Counts the collection's rows with `tag` that sort before `name`, which need not exist.
     fn rank(&mut self, key: &[u8], held: HeldKind, tag: Tag, name: &[u8]) -> Result<u64, Fault> {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
@@ -469,7 +468,7 @@ pub trait KeyReader: ReadText {
         Ok(rank)
     }
 
-    /// The name of the row of `tag` that has so many before it; none if there are not so many.
+    /// Returns the name of the row with `tag` at the zero-based `rank`, or `None` if that is out of range.
     fn at_rank(
         &mut self,
         key: &[u8],
@@ -507,7 +506,7 @@ pub trait KeyReader: ReadText {
         Ok(None)
     }
 
-    /// How many rows of `tag` lie in a span of what was opened.
+    /// Counts the collection's rows with `tag` in `span`.
     fn count_in(&mut self, key: &[u8], held: HeldKind, tag: Tag, span: Span) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
@@ -520,8 +519,8 @@ pub trait KeyReader: ReadText {
         Ok(until.saturating_sub(before))
     }
 
-    /// All that is to be seen of a key's collections, of every kind, a page at a time: `from` is where the one before said
-    /// to go on, empty to begin with. Those of a page are in the order in which they were put: what is made of them has it too.
+    /// Exports one page of a key's visible collection rows, of all types. `from` is the previous page's cursor, or empty for the
+    /// first page. Each page is in insertion order, so that a copy preserves that order.
     fn exported_elements(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
         let (holds, head, now) = (self.holds(key)?, self.head_row(key), self.now());
         let first = if from.is_empty() {
@@ -546,7 +545,7 @@ pub trait KeyReader: ReadText {
         Ok((exported_elements.collect(), next))
     }
 
-    /// Calls `each` with every element of what was opened, in order.
+    /// Calls `each` with every element of a collection, in order.
     fn each<E: From<Fault>>(
         &mut self,
         key: &[u8],
@@ -574,10 +573,10 @@ pub trait KeyReader: ReadText {
     }
 }
 
-/// Rows in order, and where to go on.
+/// A page of rows in scan order, and a cursor if there may be more.
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
-/// The visible part of an element's cell, if any.
+/// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
 pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
@@ -592,8 +591,7 @@ pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> 
 }
 
 impl View<'_> {
-    /// All elements of what was opened within `span` of its rows `tag`, in order, as they are now, whatever is written while
-    /// they are read.
+    /// Iterates in order over a snapshot of the collection's rows with `tag` in `span`.
     pub fn scroll(
         &mut self,
         key: &[u8],
@@ -620,7 +618,7 @@ impl View<'_> {
     }
 }
 
-/// What is to be seen of rows, up to the first error: behind it the store would leave rows out.
+/// Converts rows to visible elements. Stops after the first error, because the store would skip rows from there on.
 fn elements(
     rows: CellScroll,
     held: HeldKind,

@@ -1,4 +1,4 @@
-//! Which keys of a region some work touches.
+//! The set of keys in a region that an operation accesses.
 
 use bytes::BufMut;
 use smallvec::{SmallVec, smallvec};
@@ -7,10 +7,10 @@ use super::row::RowKey;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::ring::slot::Token;
 
-/// Most ranges of a set that travels or grows. More become one, from the first to the last.
+/// The maximum number of ranges in a set that is sent or merged. A larger set collapses into one covering range.
 const MOST: usize = 8_192;
 
-/// Keys, by their tokens. It may have more keys than it was given, never fewer.
+/// A set of keys, stored as token ranges. It may have false positives, but no false negatives.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySet {
     /// First and last token of each range. They ascend and do not overlap.
@@ -18,24 +18,22 @@ pub struct KeySet {
 }
 
 impl KeySet {
-    /// Every key.
     pub fn all() -> KeySet {
         KeySet {
             ranges: smallvec![(0, u64::MAX)],
         }
     }
 
-    /// The key of a row, or every key if that is no row key.
+    /// Returns a set with the key of `row`, or the set of all keys if `row` is invalid.
     pub fn of_row(row: &[u8]) -> KeySet {
         RowKey::token_of(row).map_or_else(KeySet::all, |token| [token].into_iter().collect())
     }
 
-    /// Whether it has the key of a row.
+    /// Returns whether the set contains the key that `row` belongs to.
     pub fn has_row(&self, row: &[u8]) -> bool {
         RowKey::token_of(row).is_none_or(|token| self.meets((token.raw(), token.raw())))
     }
 
-    /// Whether some key is in both.
     pub fn overlaps(&self, other: &KeySet) -> bool {
         if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
@@ -58,7 +56,7 @@ impl KeySet {
         *self = std::mem::take(self).bounded();
     }
 
-    /// A set of these keys that is small enough to travel.
+    /// Returns a superset that is small enough to send to a peer.
     pub fn bounded(self) -> KeySet {
         match self.ranges[..] {
             [(first, _), .., (_, last)] if self.ranges.len() > MOST => KeySet {
@@ -68,7 +66,6 @@ impl KeySet {
         }
     }
 
-    /// Appends its encoding.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.ranges.len() as u64);
         for (first, last) in &self.ranges {
@@ -77,7 +74,7 @@ impl KeySet {
         }
     }
 
-    /// Reads what [`KeySet::put`] wrote.
+    /// Decodes the output of [`KeySet::put`].
     pub fn read(reader: &mut Reader) -> Decoded<KeySet> {
         let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
         for _ in 0..reader.varint()? {
@@ -100,7 +97,7 @@ impl FromIterator<Token> for KeySet {
     fn from_iter<I: IntoIterator<Item = Token>>(tokens: I) -> KeySet {
         let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
         for range in tokens.into_iter().map(|token| (token.raw(), token.raw())) {
-            // The rows of a key follow each other, and may be a million.
+            // Skip consecutive duplicates early, because one key may have a million rows.
             if ranges.last() != Some(&range) {
                 ranges.push(range);
             }

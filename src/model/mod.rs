@@ -1,7 +1,6 @@
-//! What a key is made of: rows, what is visible of them at a moment, drafts that change them, and the delta that says
-//! what changed.
+//! The data model: keys stored as rows, views that read them, drafts that change them, and deltas that describe the changes.
 //!
-//! Knows nothing of disks and networks: rows are looked up through [`RowSource`]. Knows no command either.
+//! This module does not depend on disks, networks or commands. It reads rows through [`RowSource`].
 
 pub mod compact;
 pub mod conflict;

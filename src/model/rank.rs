@@ -1,5 +1,5 @@
-//! Ranks within a key's rows: the rank of a row, and the row at a rank. This module finds them by
-//! walking, for row sources that keep no counts, and adjusts them for a draft's changes.
+//! Rank queries on a key's rows: the rank of a row, and the row at a rank. This module computes them by scanning, for row sources
+//! that keep no counts, and adjusts them for a draft's changes.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -12,12 +12,12 @@ use super::view::{Fault, RowSource};
 use super::visible::Visible;
 use crate::causality::Cell;
 
-/// Whether a row has a place: one that has ended by itself keeps its own until it is reaped.
+/// Returns whether a row counts in ranks. An expired element counts until it is deleted.
 pub fn has_place(cell: &Cell) -> bool {
     Visible::of(cell.versions(), 0).is_some()
 }
 
-/// Calls `each` with the rows of `[from, to)` that have a place, in order, until it breaks.
+/// Calls `each` with the rows in `[from, to)` that count in ranks, in order, until it returns `Break`.
 pub fn walk(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
@@ -51,7 +51,7 @@ fn walk_by(
     Ok(())
 }
 
-/// [`RowSource::rank`] by a walk.
+/// Implements [`RowSource::rank`] by scanning.
 pub fn walked(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result<u64, Fault> {
     let Some((first, _)) = RowKey::kin_of(row) else {
         return Ok(0);
@@ -64,7 +64,7 @@ pub fn walked(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result
     Ok(rank)
 }
 
-/// [`RowSource::at_rank`] by a walk.
+/// Implements [`RowSource::at_rank`] by scanning.
 pub fn found(
     row_source: &mut (impl RowSource + ?Sized),
     kin: &Bytes,
@@ -76,7 +76,7 @@ pub fn found(
     find(row_source, &first, &end, rank)
 }
 
-/// The row of `[from, to)` that has `skipped` others of it before it.
+/// Returns the row at offset `skipped` within `[from, to)`.
 pub fn find(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
@@ -102,31 +102,28 @@ pub fn find(
 pub struct RankedRows(VecDeque<Bytes>);
 
 impl RankedRows {
-    /// Adds a row, unless it is there.
     pub fn insert(&mut self, row: &Bytes) {
         if let Err(at) = self.0.binary_search(row) {
             self.0.insert(at, row.clone());
         }
     }
 
-    /// Removes a row, if it is there.
     pub fn remove(&mut self, row: &Bytes) {
         if let Ok(at) = self.0.binary_search(row) {
             self.0.remove(at);
         }
     }
 
-    /// How many rows stand before `row`.
+    /// Counts the rows that sort before `row`.
     pub fn rank(&self, row: &Bytes) -> u64 {
         self.0.partition_point(|other| other < row) as u64
     }
 
-    /// The row that has so many before it.
     pub fn at_rank(&self, rank: u64) -> Option<&Bytes> {
         self.0.get(usize::try_from(rank).ok()?)
     }
 
-    /// For how many of the first rows `holds` is true, by a binary search.
+    /// Returns the number of leading rows that satisfy `holds`, using binary search.
     fn count_while(
         &self,
         mut holds: impl FnMut(&Bytes) -> Result<bool, Fault>,
@@ -144,29 +141,27 @@ impl RankedRows {
     }
 }
 
-/// The rows must ascend.
+/// The rows must be in ascending order.
 impl FromIterator<Bytes> for RankedRows {
     fn from_iter<I: IntoIterator<Item = Bytes>>(rows: I) -> Self {
         RankedRows(rows.into_iter().collect())
     }
 }
 
-/// How the rows of one kin differ from the stored ones. A stored row that was rewritten is both removed and added.
+/// A draft's insertions and removals among the rows of one key and tag. A rewritten row is both removed and added.
 #[derive(Debug, Default)]
 pub struct Moves {
-    /// Rows that count in addition.
     pub added: RankedRows,
-    /// Stored rows that do not count.
     pub removed: RankedRows,
 }
 
 impl Moves {
-    /// [`RowSource::rank`] after these moves.
+    /// Like [`RowSource::rank`], adjusted for the added and removed rows.
     pub fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(self.kept_before(stored, row)? + self.added.rank(row))
     }
 
-    /// [`RowSource::at_rank`] after these moves.
+    /// Like [`RowSource::at_rank`], adjusted for the added and removed rows.
     pub fn at_rank(
         &self,
         stored: &mut dyn RowSource,
@@ -188,7 +183,7 @@ impl Moves {
         stored.at_rank(kin, kept.saturating_add(removed))
     }
 
-    /// How many of the stored rows before `row` still count.
+    /// Counts the stored rows before `row` that are not removed.
     fn kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(stored.rank(row)?.saturating_sub(self.removed.rank(row)))
     }

@@ -1,5 +1,5 @@
-//! Index rows that stand for several versions of an element, of which a clear hides some: what they say may not be so any
-//! more. They are made anew from what is left.
+//! Rebuilds index rows after a range tombstone. If the tombstone hides only some versions of an element, its index row may be
+//! wrong and is recomputed from the remaining versions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use super::view::{Fault, RowSource};
 use crate::base::kind::{RowRole, Tag};
 use crate::causality::{Cell, Clock};
 
-/// Rows as they are to be; an empty one is to go.
+/// Rows to write. An empty cell deletes its row.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
-/// What becomes of the index rows of the key of `head` when `clear` takes a part of it. Those of `touched` elements are for
-/// the caller.
+/// Returns the index updates for a key that the range tombstone `clear` partly deletes. The caller updates the index rows of
+/// `touched` elements.
 pub fn of_key(
     row_source: &mut impl RowSource,
     head: &Bytes,

@@ -1,5 +1,5 @@
-//! The key under which a row is stored: `database · token · key · kind · element`. Everything of a region is one range,
-//! everything of a key one sub-range.
+//! Row keys have the layout `database · token · key · kind · element`. The rows of a region form one contiguous range, as do the
+//! rows of a key.
 
 use std::ops::Range;
 
@@ -12,19 +12,18 @@ use crate::base::scratch::carve;
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 
-/// A row key taken apart.
+/// A decoded row key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowKey {
-    /// The database.
     pub db: Db,
-    /// The key's place on the ring.
+    /// The key's position on the hash ring.
     pub token: Token,
-    /// What the client calls it.
+    /// The key as the client sent it.
     pub key: Bytes,
 }
 
 impl RowKey {
-    /// The encoded key of the head row of `key`.
+    /// Encodes the row key of the head row of `key`.
     pub fn head(db: Db, key: &[u8]) -> Bytes {
         Self::head_at(db, Token::of(key), key)
     }
@@ -43,7 +42,7 @@ impl RowKey {
         out.put_u8(Tag::HEAD.byte());
     }
 
-    /// The first possible row key at `token`: where a range begins or ends.
+    /// Returns the smallest row key at `token`, for use as a range bound.
     pub fn bound(db: Db, token: u64) -> Bytes {
         let mut out = BytesMut::with_capacity(9);
         out.put_u8(db.0);
@@ -51,7 +50,7 @@ impl RowKey {
         out.freeze()
     }
 
-    /// The row of an element, or of what else `tag` says, of the key whose head row is `head`.
+    /// Encodes the row key for `tag` and `element` under the key whose head row is `head`.
     pub fn element(head: &[u8], tag: Tag, element: &[u8]) -> Bytes {
         let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
         carve(head.len() + element.len(), |out| {
@@ -61,13 +60,13 @@ impl RowKey {
         })
     }
 
-    /// The prefix shared by all rows of this row's key and tag (its *kin*), which is also the first
-    /// possible one. `None` for an invalid row key.
+    /// Returns the prefix shared by all rows with this row's key and tag, which is also their lower bound. Returns `None` for an
+    /// invalid row key.
     pub fn kin(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_at(row)?)
     }
 
-    /// The half-open range of the rows with this row's key and tag. `None` for an invalid row key.
+    /// Returns the half-open range of the rows with this row's key and tag. `None` for an invalid row key.
     pub fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_at(row)?);
         let mut end = first.to_vec();
@@ -75,7 +74,7 @@ impl RowKey {
         Some((first, end.into()))
     }
 
-    /// The first row key behind all those of `tag` of the key whose head row is `head`.
+    /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
     pub fn after_tag(head: &[u8], tag: Tag) -> Bytes {
         let mut out = head.to_vec();
         if let Some(last) = out.last_mut() {
@@ -84,7 +83,7 @@ impl RowKey {
         out.into()
     }
 
-    /// The first row key behind all those of the key whose head row is `head`.
+    /// Returns the exclusive upper bound of all rows of the key whose head row is `head`.
     pub fn after_key(head: &[u8]) -> Bytes {
         let mut out = head.to_vec();
         if let Some(last) = out.last_mut() {
@@ -93,12 +92,12 @@ impl RowKey {
         out.into()
     }
 
-    /// Where the tag of an encoded row key stands; none in what is no row key.
+    /// Returns the offset of the tag byte, or `None` for an invalid row key.
     fn tag_at(row: &[u8]) -> Option<usize> {
         Self::key_at(row).map(|key| key.end)
     }
 
-    /// Where the client's key stands.
+    /// Returns the byte range of the client's key within a row key.
     fn key_at(row: &[u8]) -> Option<Range<usize>> {
         let mut at = 9usize;
         let mut len = 0usize;
@@ -113,43 +112,41 @@ impl RowKey {
         None
     }
 
-    /// Whether it is the head row of `key`, in whichever database.
+    /// Returns whether `row` is the head row of `key`, in any database.
     pub fn is_head_of(row: &[u8], key: &[u8]) -> bool {
         let named = Self::key_at(row).filter(|at| row.get(at.clone()) == Some(key));
         named.is_some_and(|at| row.get(at.end..) == Some(&[Tag::HEAD.byte()]))
     }
 
-    /// Whether a row is of the key whose head row is `head`.
+    /// Returns whether `row` belongs to the key whose head row is `head`.
     pub fn is_of(row: &[u8], head: &[u8]) -> bool {
         head.split_last()
             .is_some_and(|(_, key)| row.starts_with(key))
     }
 
-    /// A row's tag and element. `None` for an invalid row key.
+    /// Returns a row's tag and element. `None` for an invalid row key.
     pub fn split(row: &[u8]) -> Option<(Tag, &[u8])> {
         let (tag, element) = row.get(Self::tag_at(row)?..)?.split_first()?;
         Some((Tag::of(*tag)?, element))
     }
 
-    /// The element that a row of a collection is of.
+    /// Returns the element name in a row key.
     pub fn element_of(row: &Bytes) -> Bytes {
         Self::tag_at(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
     }
 
-    /// Whether it is the head row of its key.
     pub fn is_head(row: &[u8]) -> bool {
         row.last() == Some(&Tag::HEAD.byte())
             && Self::tag_at(row).is_some_and(|at| at + 1 == row.len())
     }
 
-    /// The head row of a row's key. `None` for an invalid row key.
+    /// Returns the head row of a row's key. `None` for an invalid row key.
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
         let mut head = row.get(..=Self::tag_at(row)?)?.to_vec();
         *head.last_mut()? = Tag::HEAD.byte();
         Some(head.into())
     }
 
-    /// Takes an encoded row key apart.
     pub fn decode(row: Bytes) -> Decoded<RowKey> {
         let mut reader = Reader::new(row);
         let db = Db(reader.u8()?);
@@ -161,7 +158,7 @@ impl RowKey {
         })
     }
 
-    /// The region of an encoded row key. `None` for an invalid one.
+    /// Returns the region of an encoded row key. `None` for an invalid one.
     pub fn region_of(row: &[u8], partitions: Partitions) -> Option<Region> {
         Some(Region {
             db: Db(*row.first()?),
@@ -169,7 +166,7 @@ impl RowKey {
         })
     }
 
-    /// The token of an encoded row key. `None` for an invalid one.
+    /// Returns the token of an encoded row key. `None` for an invalid one.
     pub fn token_of(row: &[u8]) -> Option<Token> {
         row.get(1..9)
             .and_then(|raw| raw.try_into().ok())
@@ -178,9 +175,9 @@ impl RowKey {
     }
 }
 
-/// The first row key after `row`.
+/// Returns the first row key after `row`.
 pub fn after(row: &[u8]) -> Bytes {
-    // What it takes and no more: else it is moved when it grows, and once more when it is shared.
+    // Allocate the exact size, to avoid another allocation on `push` and on the conversion to `Bytes`.
     let mut next = Vec::with_capacity(row.len() + 1);
     next.extend_from_slice(row);
     next.push(0);
@@ -196,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_row_key_can_be_taken_apart(db: u8, key: Vec<u8>) {
+        fn row_key_encoding_round_trips(db: u8, key: Vec<u8>) {
             let row = RowKey::head(Db(db), &key);
             prop_assert_eq!(RowKey::token_of(&row), Some(Token::of(&key)));
             let parts = RowKey { db: Db(db), token: Token::of(&key), key: key.into() };
@@ -204,7 +201,7 @@ mod tests {
         }
 
         #[test]
-        fn elements_lie_in_their_order_between_their_head_and_the_next_key(key: Vec<u8>, a: Vec<u8>, b: Vec<u8>) {
+        fn element_rows_sort_by_name_between_their_head_row_and_the_next_key(key: Vec<u8>, a: Vec<u8>, b: Vec<u8>) {
             let head = RowKey::head(Db(0), &key);
             let row = |element: &[u8]| RowKey::element(&head, Kind::Set.tag(), element);
             prop_assert_eq!(row(&a).cmp(&row(&b)), a.cmp(&b));
@@ -227,14 +224,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_row_key_or_not(raw: Vec<u8>) {
+        fn parsing_random_bytes_as_a_row_key_does_not_panic(raw: Vec<u8>) {
             RowKey::split(&raw);
             RowKey::is_head(&raw);
             RowKey::head_of(&raw);
         }
 
         #[test]
-        fn rows_lie_between_the_bounds_of_their_token(db in 0u8..3, key: Vec<u8>) {
+        fn row_keys_sort_within_the_range_bounds_of_their_token(db in 0u8..3, key: Vec<u8>) {
             let (row, token) = (RowKey::head(Db(db), &key), Token::of(&key).raw());
             prop_assert!(RowKey::bound(Db(db), token) <= row && row < RowKey::bound(Db(db), token + 1));
         }

@@ -1,13 +1,13 @@
-//! Scores of sorted sets: as a member's row has them, and as places in the order of index rows.
+//! Encodings of sorted-set scores: as a member's value, and as a sort key in the index.
 //!
-//! An index row is called `place · member`: by score, then by member, as Redis orders them.
+//! An index row is named `sort key · member`, so rows sort by score and then by member, as in Redis.
 
 use bytes::Bytes;
 
 use super::visible::Visible;
 use crate::causality::score::score_of;
 
-/// Bytes of a place, and of a score in a member's value.
+/// The length of an encoded score, both as a sort key and as a value.
 pub const SCORE_BYTES: usize = 8;
 
 /// Maps a score to a number that sorts as the score does.
@@ -29,17 +29,17 @@ pub fn score_at(place: u64) -> f64 {
     })
 }
 
-/// A score as it is kept: -0 is 0, as in Redis' small sorted sets.
+/// Normalizes -0 to 0, as Redis does in small sorted sets.
 pub fn kept(score: f64) -> f64 {
     score + 0.0
 }
 
-/// A score as a member's value.
+/// Encodes a score as a member's stored value.
 pub fn to_value(score: f64) -> Bytes {
     Bytes::copy_from_slice(&kept(score).to_be_bytes())
 }
 
-/// The score that a member's value says.
+/// Decodes the score in a member's stored value.
 pub fn of_value(value: &[u8]) -> f64 {
     let score = value
         .first_chunk()
@@ -48,7 +48,7 @@ pub fn of_value(value: &[u8]) -> f64 {
 }
 
 impl Visible<'_> {
-    /// The score, of a sorted set's member.
+    /// Returns the score of a sorted-set member.
     pub fn score(&self) -> f64 {
         score_of(
             self.versions(),
@@ -65,7 +65,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn places_compare_as_scores_do_and_give_them_back(a: f64, b: f64) {
+        fn score_encoding_preserves_order_and_round_trips(a: f64, b: f64) {
             prop_assume!(!a.is_nan() && !b.is_nan());
             prop_assert_eq!(place_of(a).cmp(&place_of(b)), a.partial_cmp(&b).unwrap());
             prop_assert_eq!((score_at(place_of(a)), of_value(&to_value(a))), (a, a));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_order_are_infinite_and_zero_has_one_place() {
+    fn infinities_sort_first_and_last_and_negative_zero_equals_zero() {
         let places = [
             f64::NEG_INFINITY,
             f64::MIN,

@@ -19,22 +19,19 @@ use crate::causality::counter::{Seen, seen_in, share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
 use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
 
-/// A row of a collection that changes: as it was and as it will be, without what its head hid before the change.
+/// A collection row before and after a change, excluding versions that a range tombstone already hid.
 #[derive(Debug, Clone)]
 pub struct TouchedRow {
-    /// What it is.
     pub tag: Tag,
-    /// Its encoded key.
+    /// The encoded row key.
     pub row: Bytes,
-    /// The cell as it was.
     pub before: Arc<Cell>,
-    /// The cell as it will be.
     pub after: Arc<Cell>,
 }
 
-/// The summary of a key whose head row was `before` and will have the versions of `after`, and of whose other rows
-/// these are `touched`. `clock` is the region's before the change, `hash` digests a row. None when a clearing came that
-/// may have left something: then the rows have to be counted anew, beginning with [`recount`].
+/// Computes a key's new summary when its head row changes from `before` to `after` and its `touched` rows change. `clock` is the
+/// region's clock before the change, and `hash` digests a row. Returns `None` if versions may survive a new range tombstone; the
+/// caller must then [`recount`] the rows.
 pub fn summarize(
     before: &Cell,
     after: &Cell,
@@ -91,8 +88,7 @@ pub fn summarize(
     Some(summary)
 }
 
-/// The summary of a key whose head row was `before` and will be `after`, its other rows not counted yet: see
-/// [`count_row`].
+/// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`count_row`].
 pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
     let (hidden, remembers) = before
         .summary()
@@ -109,7 +105,7 @@ pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
     summary
 }
 
-/// Counts one of a key's other rows, without what is hidden of it.
+/// Adds a collection row to the summary. `cell` must exclude versions hidden by a range tombstone.
 pub fn count_row(
     summary: &mut KeySummary,
     row: &[u8],
@@ -127,7 +123,7 @@ pub fn count_row(
     part.digest ^= hash(row, cell);
 }
 
-/// The range tombstones that a change of the head row adds.
+/// Returns the range tombstones that a change of the head row adds.
 pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
     after
         .cleared()
@@ -135,7 +131,7 @@ pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item
         .map(|(_, clock)| clock)
 }
 
-/// The union of the [`fresh_clears`], if there are any.
+/// Returns the union of the [`fresh_clears`], if there are any.
 pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
     fresh_clears(before, after).fold(None, |mut all: Option<Clock>, clear| {
         all.get_or_insert_default().join(clear);
@@ -143,9 +139,8 @@ pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
     })
 }
 
-/// The index row that a row of a collection has: its key and its cell, which has the dots of the versions that it stands
-/// for, so that whatever hides all of them hides it as well. Where some are hidden it may say too much, and is to be
-/// made anew.
+/// Returns the key and cell of an element's index row, if it has one. The cell has the element's dots, so a tombstone that hides
+/// all versions also hides the index row. If only some are hidden, the index row must be rebuilt.
 pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
     let index = match tag.kind()? {
         Kind::Hash => Tag::HASH_ENDS,
@@ -181,15 +176,13 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
     Some((RowKey::element(head, index, &name), stands_for.collect()))
 }
 
-/// The first byte in the name of a row that says which consumer holds a stream entry. The group
-/// follows, then the entry's id.
+/// The first byte in the row name of a pending stream entry. The consumer group and the entry id follow.
 pub const PENDING_ROW: u8 = 3;
 
-/// Bytes of an entry's id.
+/// The length of a stream entry id.
 const ID_BYTES: usize = 16;
 
-/// The name of the index row of a pending entry: group, consumer (from the start of the row's
-/// value), then the id.
+/// Returns the name of the index row of a pending entry: group, consumer (from the start of the row's value), then the id.
 fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (group, id) = name
         .strip_prefix(&[PENDING_ROW])?
@@ -198,23 +191,23 @@ fn by_owner(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     Some([group, data.get(..2 + len)?, id].concat())
 }
 
-/// What [`by_owner`] was told the name of: group and id.
+/// Inverts [`by_owner`]: returns the row name of the pending entry that an index row refers to.
 fn owned(index: &[u8]) -> Option<Vec<u8>> {
     let len = usize::from(u16::from_be_bytes(*index.first_chunk()?));
     let (_, id) = index.split_last_chunk::<ID_BYTES>()?;
     Some([&[PENDING_ROW][..], index.get(..2 + len)?, id].concat())
 }
 
-/// Appends a name with its length before it, so that others may follow. A longer one has no place in a row.
+/// Appends a name with a 16-bit length prefix. A name too long for the prefix would not fit in a row key either.
 pub fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(name);
 }
 
-/// The row of the element that an index row was made of.
+/// Returns the row key of the element that an index row refers to.
 pub fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
     let (tag, place) = RowKey::split(index)?;
-    // Times and scores have the same length.
+    // Deadline and score prefixes have the same length.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
         Tag::ZSET_INDEX => RowKey::element(head, Kind::Zset.tag(), &name_of(named()?)),
@@ -223,7 +216,7 @@ pub fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
     })
 }
 
-/// What one row adds to its part.
+/// One row's contribution to its collection's summary.
 struct Adds {
     count: u64,
     side: u64,
@@ -241,7 +234,7 @@ impl Adds {
                 end: None,
             };
         }
-        // At time 0 nothing has expired: what is counted is what is there.
+        // Evaluate at time 0, so that expired elements count until they are deleted.
         let visible = Visible::of(cell.versions(), 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
         Adds {
@@ -257,7 +250,7 @@ impl Adds {
     }
 }
 
-/// What a row's change makes of its part, but for the digest.
+/// Updates a collection's summary, except its digest, for a change to one row.
 pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
     let moved = |count: u64, old: u64, new: u64| {
         check!(
@@ -289,7 +282,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         .versions()
         .iter()
         .for_each(|version| part.note(version.dot, version.stamp.ms()));
-    // An actor that only remembers other actors' sums must not take them for its own.
+    // Also record the actors of replaced counter sums, so that `has_foreign_shares` detects them.
     let seen = after
         .versions()
         .iter()
@@ -301,12 +294,12 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
     }
 }
 
-/// What the element of a row is called.
+/// Returns the element name in a row key.
 fn called(row: &[u8]) -> &[u8] {
     RowKey::split(row).map(|(_, name)| name).unwrap_or_default()
 }
 
-/// What clears leave of a cell.
+/// Returns `cell` without the versions that the range tombstones `clears` cover.
 pub(super) fn without<'a>(cell: &'a Cell, clears: &[&Clock]) -> Cow<'a, Cell> {
     let goes = |dot: Dot| clears.iter().any(|clear| clear.contains(dot));
     if !cell.dots().any(goes) {

@@ -1,4 +1,4 @@
-//! Reading a value's bytes in whichever form they are, and the sizes at which values change their form.
+//! Reads a value's bytes in any representation, and defines the size thresholds between representations.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use crate::causality::text::{Edited, LargeText, TextError, TextSource, lay_over}
 use crate::causality::{Cell, Text};
 use crate::memory::{Budget, COUNTED_FROM};
 
-/// The sizes from which on values and messages are handled in parts, in bytes or rows. None of them is part of a format, so nodes
-/// need not agree on them, and the simulator makes them tiny.
+/// Thresholds, in bytes or rows, above which values and messages are handled in parts. No format depends on them, so nodes need
+/// not agree, and the simulator uses tiny ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TextSizes {
-    /// A value that is written into becomes pages beyond this: rewriting it costs more than a sector does.
+    /// A partially modified value above this size is stored in pages, because rewriting it would cost more than writing a sector.
     pub edited: usize,
-    /// A value that is written whole becomes pages beyond this. It is longer than any number.
+    /// A value written in full is stored in pages above this size, which must exceed the length of any number.
     pub paged: usize,
-    /// From this on it lies in a blob, and is never whole in a message.
+    /// A value of at least this size is stored in a blob file, and is never inlined in a message.
     pub blob: usize,
-    /// Larger messages and replies travel in parts.
+    /// Messages and replies above this size are sent in parts.
     pub message: usize,
-    /// One such part.
+    /// The size of each part of a large message.
     pub part: usize,
-    /// Work on so many rows is long: it reserves its keys, and leaves the rest of their region to others.
+    /// An operation on this many rows reserves only its keys, so that other commands can use the rest of the region.
     pub long_rows: usize,
 }
 
@@ -42,18 +42,17 @@ impl Default for TextSizes {
     }
 }
 
-/// `range` in consecutive parts of at most `part` bytes.
+/// Splits `range` into consecutive ranges of at most `part` bytes.
 pub fn parts_of(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
     let end = range.end;
     range.step_by(part).map(move |at| at..end.min(at + part))
 }
 
-/// Reading the texts of the rows that one is looking at.
+/// Reads the bytes of row values, including large ones.
 pub trait ReadText {
-    /// Where the rows come from.
     fn source(&mut self) -> &mut dyn RowSource;
 
-    /// What a text has of a range that is not large.
+    /// Reads a small range of a value, clamped to the value's length.
     fn read_part(&mut self, text: &Text, range: Range<usize>) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
         match text.large() {
@@ -68,10 +67,10 @@ pub trait ReadText {
         }
     }
 
-    /// What a text has of any range, in one piece.
+    /// Reads a range of any size into one buffer, clamped to the value's length.
     ///
     /// # Errors
-    /// [`Fault::NoMemory`] if too much is in flight for that.
+    /// [`Fault::NoMemory`] if the buffer does not fit the budget for in-flight data.
     fn read_text(&mut self, text: &Text, range: Range<usize>) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
         let (part, budget) = (self.source().text_sizes().part, self.source().budget());
@@ -83,7 +82,7 @@ pub trait ReadText {
         })
     }
 
-    /// All bytes of a text.
+    /// Loads all bytes of a value.
     fn load_text(&mut self, text: &Text) -> Result<Bytes, Fault> {
         match text {
             Text::Whole(bytes) => Ok(bytes.clone()),
@@ -91,7 +90,7 @@ pub trait ReadText {
         }
     }
 
-    /// A cell with all its texts whole.
+    /// Returns the cell with all its large values loaded into memory.
     fn load_cell(&mut self, mut cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         if cell.has_large() {
             for text in Arc::make_mut(&mut cell).texts_mut() {
@@ -101,7 +100,7 @@ pub trait ReadText {
         Ok(cell)
     }
 
-    /// Loads the cell of an element. That of a head row stays as it is: few commands need its bytes.
+    /// Loads the large values of an element row. A head row is returned unchanged, because few commands need its bytes.
     fn load_element(&mut self, row: &[u8], cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         if cell.has_large() && !RowKey::is_head(row) {
             self.load_cell(cell)
@@ -110,7 +109,7 @@ pub trait ReadText {
         }
     }
 
-    /// Loads the cells of elements.
+    /// Loads the large values of several element rows.
     fn load_elements(&mut self, rows: &mut [(Bytes, Arc<Cell>)]) -> Result<(), Fault> {
         for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large()) {
             *cell = self.load_element(row, cell.clone())?;
@@ -118,7 +117,7 @@ pub trait ReadText {
         Ok(())
     }
 
-    /// A text in a form that can be read after the region's lock is released: whole or open.
+    /// Returns a snapshot of the value that can be read after the region's lock is released.
     fn open_text(&mut self, text: &Text) -> Result<Text, Fault> {
         match text.large() {
             Some(LargeText::Paged(paged)) => self.source().open_pages(paged),
@@ -135,7 +134,7 @@ pub trait ReadText {
     }
 }
 
-/// Reads a range a part at a time into one piece of memory, which counts as in flight.
+/// Reads `range` part by part into one buffer, which is charged to `budget`.
 pub fn gather(
     range: Range<usize>,
     part: usize,
@@ -157,7 +156,7 @@ pub fn gather(
     })
 }
 
-/// All bytes of a text that is whole or open, for work that must not be refused.
+/// Loads all bytes of an inline or opened value without charging the memory budget, for work that must not be refused.
 pub fn load_open(text: &Text) -> Result<Bytes, Fault> {
     if let Text::Whole(bytes) = text {
         return Ok(bytes.clone());
@@ -168,7 +167,7 @@ pub fn load_open(text: &Text) -> Result<Bytes, Fault> {
     })
 }
 
-/// A range of an edited text, given what its base has there.
+/// Returns a range of an edited value. `below` holds the base value's bytes in that range.
 fn edited_part(edited: &Edited, below: Option<Bytes>, range: Range<usize>) -> Bytes {
     let mut out = below.map(Vec::from).unwrap_or_default();
     out.resize(range.len(), 0);

@@ -1,4 +1,4 @@
-//! Reading rows: where they come from, and the view that commands which change nothing are given.
+//! The source of rows, and the view that read-only commands use.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,31 +29,31 @@ pub enum Fault {
     /// The store failed.
     #[error("storage: {0}")]
     Store(String),
-    /// No changes are taken in now: nothing was changed.
+    /// The node is not accepting writes. Nothing was changed.
     #[error("{0}")]
     NoWrites(String),
-    /// No dot may be given now: the lease could not be extended, or this node must take a new actor first.
+    /// The node cannot issue dots (write ids): it could not reserve more, or it needs a new actor id first.
     #[error("no dots: {0}")]
     NoDots(&'static str),
-    /// The key holds another kind of value than the command is for.
+    /// The key holds a different type than the command expects.
     #[error("another kind of value")]
     WrongKind,
-    /// No row has room for so long a name of an element.
+    /// An element's name is too long for a row key.
     #[error("an element's name is too long")]
     LongName,
-    /// A collection that is asked for places has more rows than are counted at a time: to be asked again.
+    /// A rank query needs more rows counted than one call allows. The caller must retry.
     #[error("a large collection is still being counted")]
     Uncounted,
-    /// The command has to start over, and will: nobody is told this.
+    /// The command will be restarted. Clients never see this error.
     #[error("it has to start over")]
     Stopped,
-    /// A large value does not fit beside what is in flight, or a command has grown beyond what is free.
+    /// A large value exceeds the budget for in-flight data, or a command needs more memory than is free.
     #[error("{NO_MEMORY}")]
     NoMemory,
-    /// A delta patches a version of this row that is not here: nothing of it was applied.
+    /// A delta patches a version of this row that the replica lacks. None of the delta was applied.
     #[error("the version that it changes is not here")]
     NoBase(Bytes),
-    /// A script has kept others from the rows for too long; what their clients are told.
+    /// A script has blocked these rows for too long. Holds the error message for waiting clients.
     #[error("{0}")]
     Busy(String),
 }
@@ -70,23 +70,21 @@ impl From<NoHeadroom> for Fault {
     }
 }
 
-/// The reason for refusing dots after a peer or client named one that this node has not issued.
+/// The error message for refusing writes after a peer or client referred to a dot that this node has not issued.
 pub const UNISSUED: &str = "somebody names a change of this node that its disk does not have";
 
-/// Rows in order, read when they are asked for.
+/// A lazy iterator over rows in order.
 pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
 
-/// Where rows come from. A row that is not there is an empty cell.
+/// Provides rows to views and drafts. A missing row reads as an empty cell.
 pub trait RowSource {
-    /// The cell of an encoded row key, without what a clear of the region or of its key hides.
+    /// Reads a row by its encoded key. Like all reads in this trait, it excludes versions hidden by a range tombstone.
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
-    /// Rows of `[from, to)`, all of one key, ascending and likewise; those of the first `limit` that are stored. With them
-    /// where to go on, if there may be more.
+    /// Reads up to `limit` stored rows of one key in `[from, to)`, ascending. Also returns a cursor if there may be more.
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
-    /// before which to continue.
+    /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let mut rows = Vec::new();
         let mut next = Some(from.clone());
@@ -106,22 +104,22 @@ pub trait RowSource {
         Ok((rows, more))
     }
 
-    /// The first row of those whose keys begin with `kin`, or the last, if it is known without reading any, and likewise.
+    /// Returns the first or last row with the prefix `kin`, if it is cached.
     fn outermost(&mut self, _kin: &[u8], _last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         Ok(None)
     }
 
-    /// How many rows of the same key and tag stand before `row`, be it there or not.
+    /// Counts the rows with the same key and tag that sort before `row`, which need not exist.
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         rank::walked(self, row)
     }
 
-    /// The row that has so many rows of its key and tag before it, which are those of `kin`; none if there are not so many.
+    /// Returns the row at the zero-based `rank` among the rows with the prefix `kin`, or `None` if that is out of range.
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         rank::found(self, kin, rank)
     }
 
-    /// All rows of `[from, to)` as they are now, of one key and likewise, whatever is written while they are read.
+    /// Iterates over a snapshot of one key's rows in `[from, to)`.
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let mut rows = Vec::new();
         let mut next = Some(from.clone());
@@ -145,65 +143,66 @@ pub trait RowSource {
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
-    /// A range, which is not large, of a text of one of these rows.
+    /// Reads a small byte range of a paged value.
     fn read_pages(&mut self, _paged: &Paged, _range: Range<usize>) -> Result<Bytes, Fault> {
         Err(Fault::Store("these rows have no pages".into()))
     }
 
-    /// A text of one of these rows as it is now, whatever is written while it is read: whole or open.
+    /// Opens a snapshot of a paged value, which later writes do not affect.
     fn open_pages(&mut self, _paged: &Paged) -> Result<Text, Fault> {
         Err(Fault::Store("these rows have no pages".into()))
     }
 
-    /// The sizes at which texts change their form.
+    /// Returns the size thresholds for large values.
     fn text_sizes(&self) -> TextSizes {
         TextSizes::default()
     }
 
-    /// What large texts count against while they are in memory.
+    /// Returns the memory budget to which loaded large values are charged.
     fn budget(&self) -> Option<Arc<Budget>> {
         None
     }
 
-    /// All that has been seen of the region of a head row that was read: what ends a collection names it.
+    /// Returns the region's clock for a head row that has been read. Deleting a collection uses it as the range tombstone.
     fn clock(&self, head: &[u8]) -> Clock;
 
-    /// Locks a further region for a draft [in any region](super::Draft::in_any_region), and returns where its dots begin.
+    /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns the context for issuing dots
+    /// there.
     fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
         Err(Fault::Store("these rows are of one region".into()))
     }
 
-    /// All keys of a database, or more than `most` of them. None if this source cannot keep others from adding one.
+    /// Returns the keys of a database, and may stop once it has more than `most`. Returns `None` if this source cannot prevent
+    /// concurrent insertions.
     fn keys_of(&mut self, _db: Db, _most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         Ok(None)
     }
 
-    /// The regions that were entered or read from, in that order.
+    /// Returns the regions that were locked or read, in order of first access.
     fn entered(&self) -> &[Region] {
         &[]
     }
 
-    /// A number for drawing at random, another each time where clients are answered.
+    /// Returns a random number. The default is constant, so sources that serve clients override it.
     fn chance(&mut self) -> u64 {
         0
     }
 
-    /// The settings of streams.
     fn stream_settings(&self) -> StreamSettings {
         StreamSettings::default()
     }
 
-    /// Whether all members can store JSON documents and Bloom filters.
+    /// Returns whether all members can store JSON documents and Bloom filters.
     fn allows_module_types(&self) -> bool {
         true
     }
 
-    /// Up to which sizes collections count as compact.
+    /// Returns the size limits of Redis' compact encodings.
     fn compact_limits(&self) -> CompactLimits {
         CompactLimits::default()
     }
 
-    /// When and how often a key was used, as far as that is known.
+    /// Returns a key's last access time and access frequency, if they are tracked.
     fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> KeyUsage {
         KeyUsage::default()
     }
@@ -212,26 +211,26 @@ pub trait RowSource {
     fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
 }
 
-/// How a key was used lately.
+/// A key's access statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage {
-    /// When it was last used, in milliseconds since the epoch, rounded down.
+    /// The last access time, in milliseconds since the epoch, rounded down.
     pub last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
     pub frequency: Option<u8>,
-    /// Whether `RESTORE` gave the time, which then counts although the key was written later.
+    /// Whether `RESTORE` set the access time, which then overrides the key's later write time.
     pub backdated: bool,
 }
 
 impl KeyUsage {
-    /// When the key was last used, given when it was last written.
+    /// Returns the key's last access time, given its last write time.
     pub fn used_ms(&self, written_ms: u64) -> u64 {
         let counts = |last: &u64| self.backdated || *last > written_ms;
         self.last_ms.filter(counts).unwrap_or(written_ms)
     }
 }
 
-/// Rows of one database at one moment.
+/// A read-only view of one database at one point in time.
 pub struct View<'a> {
     row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
@@ -241,7 +240,6 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// A view of `db` at `moment`.
     pub fn new(
         row_source: &'a mut dyn RowSource,
         sealer: &'a Sealer,
@@ -257,7 +255,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The context of having read `cell` under `key`, as text for the client.
+    /// Returns the signed causal context for a client that has read `cell` under `key`.
     pub fn seal(&self, key: &[u8], cell: &Cell) -> String {
         let more = cell
             .summary()
@@ -270,12 +268,11 @@ impl<'a> View<'a> {
         .seal(self.sealer, self.db, key)
     }
 
-    /// The context of having read one row of a collection.
+    /// Returns the signed causal context for a client that has read one row of a collection.
     pub fn seal_row(&self, row: &[u8], cell: &Cell) -> String {
         Context::of(cell.versions()).seal(self.sealer, self.db, row)
     }
 
-    /// The database.
     pub fn db(&self) -> Db {
         self.db
     }
@@ -285,30 +282,29 @@ impl<'a> View<'a> {
         self.moment.now
     }
 
-    /// The cell of a key, hidden versions and all.
+    /// Returns a key's cell, including expired versions.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let cell = self.row_source.head(&RowKey::head(self.db, key))?;
         self.has_met_expired |= has_expired_part(&cell, self.now());
         Ok(cell)
     }
 
-    /// Whether something of a key that it has read has expired, and is still stored.
+    /// Returns whether the view has read a key with expired data that is not deleted yet.
     pub fn has_met_expired(&self) -> bool {
         self.has_met_expired
     }
 
-    /// When and how often `key` was used.
     pub fn usage(&self, key: &[u8]) -> KeyUsage {
         self.row_source.usage(self.db, key, self.moment.now)
     }
 
-    /// All bytes of the string at `key`: see [`View::string`].
+    /// Like [`View::string`], but loads all bytes.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
         text.map(|text| self.load_text(&text)).transpose()
     }
 
-    /// The string at `key`, if the key is there, without reading a large one.
+    /// Returns the string at `key`, if it exists. The bytes of a large value are not loaded.
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
@@ -320,19 +316,18 @@ impl<'a> View<'a> {
         Ok(Visible::of(cell.versions(), self.now()).map(|visible| visible.text()))
     }
 
-    /// What `key` is to plain commands; none when it is absent.
+    /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
     pub fn kind(&mut self, key: &[u8]) -> Result<Option<Kind>, Fault> {
         Ok(self.holds(key)?.kind())
     }
 
-    /// Whether `key` is there.
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).is_some();
         Ok(text || (cell.summary().is_some() && self.kind(key)?.is_some()))
     }
 
-    /// When `key` ends; none when it is absent.
+    /// Returns the expiry of `key`, or `None` if the key does not exist.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).map(|visible| visible.deadline());
@@ -347,7 +342,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// All that a reader may see of `key`, to be kept or written elsewhere.
+    /// Returns a copy of the visible string values of `key` with their deadlines.
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
         let cell = self.cell(key)?;
         Ok(Image::of(&*self.load_cell(cell)?, self.now()))

@@ -1,5 +1,4 @@
-//! What a reader may see of a string key at a moment: the winner among its values, what its counter shares add, and when
-//! it ends.
+//! The visible state of a string key at a given time: its winning value, its counter increments and its expiry.
 
 use bytes::Bytes;
 
@@ -9,7 +8,7 @@ use crate::causality::counter::{seen_over, share_of, total};
 use crate::causality::expiry::{Deadline, of_key, of_value};
 use crate::causality::{Payload, Text, Value, Version};
 
-/// A key that is there.
+/// The visible state of an existing key or element.
 #[derive(Debug, Clone)]
 pub struct Visible<'a> {
     row: &'a [Version],
@@ -19,9 +18,9 @@ pub struct Visible<'a> {
 }
 
 impl<'a> Visible<'a> {
-    /// What of `row` is visible at `now` (milliseconds since the epoch); none when the key is absent.
+    /// Evaluates `row` at `now` (milliseconds since the epoch). Returns `None` if the key is absent.
     pub fn of(row: &'a [Version], now: u64) -> Option<Visible<'a>> {
-        // One plain value, no deadline: nearly every key.
+        // Fast path: nearly every key has one value and no deadline.
         if let [
             only @ Version {
                 payload: Payload::Value(value),
@@ -55,7 +54,7 @@ impl<'a> Visible<'a> {
         (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
     }
 
-    /// The live values: siblings when there are several. In the order of their dots.
+    /// Returns the unexpired values in dot order. If there are several, they are siblings.
     pub fn values(&self) -> impl Iterator<Item = (&'a Version, &'a Value)> + use<'a> {
         let (row, now) = (self.row, self.now);
         row.iter()
@@ -69,22 +68,24 @@ impl<'a> Visible<'a> {
             })
     }
 
-    /// The value that a plain read answers: highest stamp, then dot; none for a counter without a base.
+    /// Returns the value that a plain read sees: the highest stamp wins, then the highest dot. Returns `None` for a counter
+    /// without a base value.
     pub fn winner(&self) -> Option<(&'a Version, &'a Value)> {
         self.winner
     }
 
-    /// All versions of the row, visible or not.
+    /// Returns all versions of the row, visible or not.
     pub fn versions(&self) -> &'a [Version] {
         self.row
     }
 
-    /// What the counter shares add; none when there is no live share.
+    /// Returns the sum of the live counter increments, or `None` if there are none.
     pub fn shares(&self) -> Option<i128> {
         self.shares
     }
 
-    /// The string: the winner, with what the shares add if it is a number. Of a score that was raised: its value.
+    /// Returns the winning value, plus the counter increments if it is an integer. For an incremented score, returns the encoded
+    /// score.
     pub fn text(&self) -> Text {
         let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {
@@ -99,13 +100,13 @@ impl<'a> Visible<'a> {
             (None, shares) => spelled(shares.unwrap_or(0)),
             (Some((_, value)), Some(shares)) => match parse_i64(value.data.whole()) {
                 Some(base) => spelled(shares.saturating_add(base.into())),
-                // A concurrent SET made it a word: increments have nothing to add to.
+                // A concurrent SET wrote a non-integer, so the increments are ignored.
                 None => value.data.clone(),
             },
         }
     }
 
-    /// The string as the integer that it spells, without spelling it out first.
+    /// Returns the value as an integer, without formatting it as a string first.
     pub fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
             (Some((_, value)), None) => parse_i64(value.data.whole()),
@@ -116,7 +117,7 @@ impl<'a> Visible<'a> {
         }
     }
 
-    /// When the key, as a plain read answers it, ends.
+    /// Returns the expiry of the value that a plain read sees.
     pub fn deadline(&self) -> Deadline {
         match self.winner {
             Some((version, value)) => of_value(version, value, self.row),
@@ -124,7 +125,7 @@ impl<'a> Visible<'a> {
         }
     }
 
-    /// When one of its values ends.
+    /// Returns the expiry of one of the row's values.
     pub fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
         of_value(version, value, self.row)
     }

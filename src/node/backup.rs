@@ -1,9 +1,8 @@
-//! Backups: all that this node holds, written into a file while clients go on, and such files taken in again.
+//! Online backup of this node's data to a file, and restore from such files.
 //!
-//! A file has every region as it was at one moment, one after the other, with siblings, counters and dots as they are.
-//! Restoring is a sync whose other side is the file, so this node takes in whatever is in it, owner or not; then
-//! it goes the ways of everything else: owners pull what is theirs, and what belongs to others only is given back. So a backup
-//! fits a cluster of any size, and several nodes' files of the same data merge.
+//! A file holds a point-in-time copy of each region, including siblings, counters and dots. A restore merges the file as
+//! anti-entropy would merge a peer's data, even for regions that this node does not own. The owners then pull their regions, and
+//! this node hands off the rest. A backup therefore fits a cluster of any size, and overlapping files of several nodes merge.
 //!
 //! A restore with history cannot bring back keys that this cluster has deleted, because its clocks
 //! cover them. It is meant for another cluster. In the original one, the keys can be restored as
@@ -46,52 +45,49 @@ use crate::storage::{Change, Space};
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
 
-/// How this node's backups have gone.
+/// The results of this node's most recent backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastBackup {
-    /// When the last verified one began, in milliseconds since the Unix epoch.
+    /// When the last verified backup began, in milliseconds since the Unix epoch.
     pub good_ms: Option<u64>,
     /// Whether the latest attempt since the node started has failed.
     pub failed: bool,
-    /// Whether so many nodes were down that the latest one is incomplete. Writing this node's file again would not help.
+    /// Whether the latest backup is incomplete because too many nodes were down. Rewriting this node's file would not help.
     pub incomplete: bool,
 }
 
-/// What is being done with backups, or was done last.
+/// The status of the running or most recent backup or restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupStatus {
-    /// What, and whether it goes on.
     pub stage: BackupStage,
-    /// Which backup.
     pub name: String,
-    /// When it began and ended, in milliseconds since the Unix epoch.
+    /// The start time, in milliseconds since the Unix epoch.
     pub began_ms: u64,
-    /// 0 while it goes on.
+    /// The end time, or 0 while the operation is running.
     pub ended_ms: u64,
-    /// Regions that are done.
+    /// The number of regions processed.
     pub regions: u64,
-    /// Rows that are done.
+    /// The number of rows processed.
     pub rows: u64,
-    /// Keys that were written anew.
+    /// Keys restored as new writes.
     pub keys_written: u64,
-    /// Keys that were not written anew because they exist.
+    /// Keys skipped because they already exist.
     pub keys_existing: u64,
-    /// Keys that were not written anew because they have expired, or a file has seen them deleted.
+    /// Keys skipped because they have expired, or one of the backup files records their deletion.
     pub keys_ended: u64,
-    /// What became of its users.
+    /// The result of restoring ACL users.
     pub users: RestoredNames,
-    /// What became of its function libraries, if they were written anew.
+    /// The result of restoring function libraries as new writes.
     pub libraries: RestoredNames,
-    /// Why it failed.
     pub error: Option<String>,
     /// Damaged files that a partial restore left out.
     pub skipped: Vec<String>,
-    /// What the backup lacked when this node had written its file, or when the restore began.
+    /// The completeness of the backup after this node wrote its file, or when the restore began.
     pub coverage: BackupCoverage,
 }
 
 impl BackupStatus {
-    /// Whether a backup or a restore is under way.
+    /// Whether a backup or restore is in progress.
     pub fn is_running(&self) -> bool {
         self.began_ms > 0 && self.ended_ms == 0
     }
@@ -104,23 +100,23 @@ impl BackupStatus {
 /// The stage of a backup or restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BackupStage {
-    /// Nothing was ever asked for.
+    /// No backup or restore has been requested.
     #[default]
     None,
-    /// Being written, or read back.
+    /// The backup file is being written or verified.
     Writing,
-    /// Written and verified.
+    /// The backup file has been written and verified.
     Written,
-    /// Being taken in.
+    /// A restore is reading the backup files.
     Reading,
-    /// Taken in; others are getting what is theirs.
+    /// The owners are pulling the restored regions from this node.
     Spreading,
-    /// Taken in, and where it belongs.
+    /// The restored data has reached its owners.
     Restored,
 }
 
 impl BackupStage {
-    /// As it is shown.
+    /// Returns the name shown in status replies.
     pub fn name(self) -> &'static str {
         match self {
             BackupStage::None => "none",
@@ -138,7 +134,6 @@ pub struct Backups {
     core: Arc<NodeCore>,
     members: Arc<Members>,
     handoff: Arc<Handoff>,
-    /// What is being done with backups.
     backup: Mutex<BackupStatus>,
     /// Read from the store when it is first needed.
     last_backup: OnceLock<Mutex<LastBackup>>,
@@ -161,17 +156,16 @@ impl Backups {
         })
     }
 
-    /// What is being done with backups, or was done last.
+    /// Returns the status of the running or most recent backup or restore.
     pub fn backup_status(&self) -> BackupStatus {
         self.backup.lock().clone()
     }
 
-    /// How this node's backups have gone.
     pub fn last_backup(&self) -> LastBackup {
         *self.backup_record().lock()
     }
 
-    /// Records an attempt: when it began if it succeeded, `None` if it failed.
+    /// Records a backup attempt. `good_ms` is its start time if it succeeded, and `None` if it failed.
     pub fn note_backup(&self, good_ms: Option<u64>) {
         let mut last = self.backup_record().lock();
         *last = LastBackup {
@@ -206,8 +200,7 @@ impl Backups {
         })
     }
 
-    /// Begins to write all that this node holds into the backup `name`. It leaves `reserve` bytes free on the disk of
-    /// the data.
+    /// Starts writing this node's data to the backup `name`, leaving `reserve` bytes free on the data disk.
     pub fn begin_backup(
         self: &Arc<Self>,
         name: &str,
@@ -296,7 +289,7 @@ impl Backups {
     }
 }
 
-/// The files of a backup, of all nodes that are there.
+/// Lists the data files in a backup's directory, sorted by name. Fails if there are none.
 fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
@@ -312,8 +305,8 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The frame at a place of one of the files of a backup, and where the next one begins; none behind the last, and at the
-/// beginning of a file that is not there.
+/// Reads the frame at `place` in a backup file, and returns it with the position of the next frame. Returns `None` at the end of
+/// the file, or for position 0 of a file that does not exist.
 pub(super) fn read_frame(
     directory: &Path,
     number: u32,

@@ -1,12 +1,11 @@
-//! Catch-up: before this node coordinates a partition on its own word, it pulls what enough other owners have; and before
-//! it counts in quorums and gives dots after it may have forgotten something, it pulls from enough of them to know
-//! everything that it ever acknowledged (see rule 6 (amnesia)).
+//! Catch-up: a node pulls a partition from enough other owners before it coordinates from its local data alone. A node that may
+//! have lost data also recovers every write that it acknowledged before it counts in quorums and issues dots again (see rule 6
+//! (amnesia)).
 //!
-//! With N − W others heard, at least one of them is in every write's quorum, so nothing that was
-//! acknowledged is missing. A coordinator claims a term from those others before it pulls (see rule
-//! 7 (terms)). Until it is authoritative, a coordinator claims and asks for each key before it
-//! evaluates (see the write path), and a node that has just started leaves coordinating to others
-//! if it can: it catches up, which claims nothing, and takes its place then.
+//! This node and any N − W other owners intersect every write quorum, so together they have every acknowledged write. A
+//! coordinator claims a term from those owners before it pulls (see rule 7 (terms)). Until it is authoritative, it claims the
+//! term and fetches each key before it evaluates a command. A node that has just started lets others coordinate if possible: it
+//! catches up without claiming terms, and then takes over.
 //!
 //! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others
 //! include one that has it. Only voting owners count for this. Once all others were pulled from,
@@ -36,19 +35,19 @@ use crate::replication::step::takeover;
 
 /// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long this node may go on with catching up before it tries again to become authoritative.
+/// The time after which background catch-up is interrupted to retry claiming the partitions that this node coordinates.
 const RETRY: Duration = Duration::from_secs(5);
-/// Partitions that are pulled from all their owners before the next ones are.
+/// The number of partitions pulled per batch.
 const AT_ONCE: usize = 32;
 
-/// The peers that this node has pulled from since it began to doubt itself.
+/// The peers that this node has pulled from since it started or detected a possible loss of data.
 pub(super) struct Recollection {
     began: Instant,
-    /// By partition: other owners, and whether they counted when they answered.
+    /// For each partition, the owners pulled from, and whether each counted in quorums at that time.
     responders: BTreeMap<Partition, BTreeMap<NodeId, bool>>,
-    /// Others that were asked for all that they hold.
+    /// Peers from which this node has pulled any data that they hold as stand-ins.
     stand_ins: BTreeSet<NodeId>,
-    /// Others that have told what they know of members and layouts.
+    /// Peers that have sent their membership and layouts.
     informants: BTreeSet<NodeId>,
 }
 
@@ -62,7 +61,7 @@ impl Recollection {
         }
     }
 
-    /// Whether all was pulled from a peer that counted.
+    /// Whether a partition was fully pulled from `peer` while that peer counted in quorums.
     fn has_pulled(&self, peer: NodeId, partition: Partition) -> bool {
         self.responders
             .get(&partition)
@@ -112,14 +111,13 @@ impl CatchUp {
                 .await
                 .is_ok()
             {
-                // Changes come in bunches.
+                // Notifications arrive in bursts; wait briefly to handle them together.
                 sleep(Duration::from_millis(10)).await;
             }
         }
     }
 
-    /// Switches to a new actor, as an amnesiac, because a peer knows more of this node's past than
-    /// its disk does.
+    /// Takes a new actor id and stops counting in quorums, because a peer has shown that this node's disk is outdated.
     async fn switch_actor(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and counts in no quorum until it has what others have"
@@ -157,9 +155,9 @@ impl CatchUp {
         }
     }
 
-    /// Pulls from every live co-owner of partitions that this node has not caught up with, and from all that it needs to
-    /// trust itself again. First those that it coordinates: it claims them, so that what was pulled is all there is, and
-    /// nothing else is waited for. The others may take long; when there is another to coordinate, they wait.
+    /// Pulls the partitions in which this node is behind or may have lost data from their live owners. Partitions that it
+    /// coordinates come first, and their terms are claimed before the pull, so that no write is missed. The slower pull of the
+    /// rest is interrupted when another partition needs a coordinator.
     async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
         if !self.core.replica().intake().takes(Intake::Removals)
             || self.liveness.is_discovering_peers()
@@ -177,9 +175,8 @@ impl CatchUp {
             return self.become_ready();
         }
         if !behind.is_empty() && !self.liveness.is_known_to_all() {
-            // A peer that does not take this node for live tells it nothing of what it writes after
-            // a sync.
-            return self.be_someone(recollection).await;
+            // Do not sync yet: a peer that considers this node down would not send it the writes after the sync.
+            return self.replace_unproven_actor(recollection).await;
         }
         let holds = self.core.coordinator.terms().claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
@@ -193,17 +190,17 @@ impl CatchUp {
         let unclaimed = BTreeMap::new();
         tokio::select! {
             biased;
-            () = self.until_there_is_more(&coordinated) => return self.core.catch_up_due.notify_one(),
+            () = self.until_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
             () = self.pull_all(&left, &unclaimed, Work::Repair, recollection) => {}
         }
         self.recollect(recollection).await;
-        self.be_someone(recollection).await;
+        self.replace_unproven_actor(recollection).await;
         self.become_ready();
     }
 
     /// Waits until a partition outside `tried` needs this node to become authoritative, or until it
     /// is time to retry those.
-    async fn until_there_is_more(&self, tried: &[Partition]) {
+    async fn until_claim_is_due(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
             let unclaimed = self.partitions_to_catch_up().1;
@@ -215,7 +212,7 @@ impl CatchUp {
         }
     }
 
-    /// Pulls partitions from all their live owners, some after the others, and catches up on them as far as that allows.
+    /// Pulls partitions in batches from all their live owners, and marks each as caught up if enough owners responded.
     async fn pull_all(
         self: &Arc<Self>,
         partitions: &[Partition],
@@ -274,7 +271,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether a partition must be pulled even from peers that were heard before.
+    /// Whether a partition must be pulled again from peers that it was already pulled from.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
         holds.contains_key(&partition) || !self.core.coordinator.terms().is_caught_up(partition)
     }
@@ -286,7 +283,7 @@ impl CatchUp {
     ) {
         for (partition, others) in responders {
             if self.core.coordinator.terms().is_enough(*partition, others)
-                || self.are_all_that_is_left(*partition, others)
+                || self.are_all_remaining_owners(*partition, others)
             {
                 self.core
                     .coordinator
@@ -308,9 +305,9 @@ impl CatchUp {
         }
     }
 
-    /// Whether every other owner of a partition is among `heard`, or was removed. Waiting for the removed would never
-    /// end, since only a node that has caught up takes them out of the layout. This gives no authority.
-    fn are_all_that_is_left(&self, partition: Partition, responders: &[NodeId]) -> bool {
+    /// Whether every other owner of a partition is among `responders` or was removed. Waiting for removed owners would deadlock,
+    /// since only a caught-up node takes them out of the layout. This does not make the node authoritative.
+    fn are_all_remaining_owners(&self, partition: Partition, responders: &[NodeId]) -> bool {
         let view = self.core.coordinator.view.load();
         let is_awaited = |id: &NodeId| {
             *id != self.core.me && view.nodes.contains_key(id) && !responders.contains(id)
@@ -318,13 +315,13 @@ impl CatchUp {
         view.owns(partition) && !view.ring.owners(partition).iter().any(is_awaited)
     }
 
-    /// Whether this node is not amnesiac, and its actor is proven.
+    /// Whether this node is not recovering lost data, and its actor id is confirmed as safe to use.
     fn trusts_itself(&self) -> bool {
         self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
     }
 
-    /// Trusts itself again once it has pulled from enough others; an amnesiac also from every other
-    /// node that stood in, and once it knows the terms that it may have granted.
+    /// Confirms the actor id once enough owners were pulled from. A node that may have lost data also pulls from all stand-ins
+    /// and relearns its granted terms, and then counts in quorums again.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
         if self.trusts_itself() || self.core.replica().identity().is_doubted() {
             return;
@@ -388,9 +385,8 @@ impl CatchUp {
             || others.iter().any(|peer| has_reported(peer) && counts(peer))
     }
 
-    /// Whether enough others were heard for all partitions of this node: N − W + 1 that count, or
-    /// all there are. While owners change, that goes for the former ones and the new, as far as
-    /// this node is among them. A member that was removed is waited for no more.
+    /// Whether each partition was pulled from N − W + 1 voting owners, or from all other owners. During a layout change, this
+    /// applies to both the old and the new owner set, if this node is in it. Removed members are ignored.
     fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
@@ -407,7 +403,7 @@ impl CatchUp {
                 .iter()
                 .filter(|id| responders(id) == Some(&true))
                 .count();
-            // Owners that have all set their stores aside must not agree that there was nothing.
+            // If all owners have replaced damaged stores, they must not conclude from each other that the partition is empty.
             let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
             has_source
                 && (votes >= need
@@ -425,8 +421,7 @@ impl CatchUp {
         })
     }
 
-    /// Whether so many owners were removed that those that are left, all of them heard, need not
-    /// know what a quorum knew.
+    /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
@@ -447,8 +442,8 @@ impl CatchUp {
         })
     }
 
-    /// Pulls what live members hold that own nothing of it: they may have stood in for this node, or owned it before. Says
-    /// whether all of them were heard; all members if too few owners are left.
+    /// Pulls this node's partitions from all live members, which may hold data as stand-ins or former owners. Returns whether all
+    /// pulls succeeded. If too few owners remain, members that are down are required too.
     async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut Recollection) -> bool {
         let mine = self.held();
         for peer in self.core.others_live(self.core.me) {
@@ -475,9 +470,9 @@ impl CatchUp {
                 .all(|peer| recollection.stand_ins.contains(peer))
     }
 
-    /// Takes a new actor if the current one cannot be proven. An unproven actor issues no dots
-    /// while commands may be waiting, and a new one needs no proof.
-    async fn be_someone(&self, recollection: &Recollection) {
+    /// Takes a new actor id if peers cannot confirm the current one in time. An unconfirmed id cannot be used for writes, and a
+    /// new id needs no confirmation.
+    async fn replace_unproven_actor(&self, recollection: &Recollection) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
         if self.core.replica().identity().is_proven() || !waited || !self.coordinates_anything() {
             return;
@@ -496,8 +491,8 @@ impl CatchUp {
             .any(|partition| view.coordinator(partition) == Some(self.core.me))
     }
 
-    /// Whether this node has all that it can get. Beside a member that is down it may never become ready: its actor stays
-    /// unproven until it has to coordinate and takes a new one. It counts in quorums all the same.
+    /// Whether this node has caught up as far as possible. While a member is down, the node may never become ready, because its
+    /// actor id stays unconfirmed until it has to coordinate and takes a new one. It still counts in quorums.
     pub fn is_done(&self) -> bool {
         let view = self.core.coordinator.view.load();
         self.core.is_ready()
@@ -513,8 +508,8 @@ impl CatchUp {
             && !self.core.coordinator.given_leases().may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
-            // Tell the previous coordinator before claiming terms: two nodes that both act as
-            // coordinator keep deposing each other.
+            // Notify the previous coordinator before claiming terms: two nodes that both act as coordinator keep deposing each
+            // other.
             let this = self.clone();
             self.core
                 .env
@@ -522,7 +517,8 @@ impl CatchUp {
         }
     }
 
-    /// Partitions that this node owns and has not caught up with, and those that it coordinates and is not authoritative in.
+    /// Returns the owned partitions that are not caught up, and the coordinated partitions in which this node is not
+    /// authoritative.
     fn partitions_to_catch_up(&self) -> (Vec<Partition>, Vec<Partition>) {
         let behind = self
             .owned()
@@ -554,7 +550,7 @@ impl CatchUp {
             .collect()
     }
 
-    /// Partitions that this node owns, did until now, or is about to.
+    /// Returns the partitions that this node owns, including those that it gains or loses in the current layout change.
     fn held(&self) -> Vec<Partition> {
         let view = self.core.coordinator.view.load();
         view.ring
@@ -564,7 +560,7 @@ impl CatchUp {
             .collect()
     }
 
-    /// Live co-owners, each with those of `partitions` that it owns as well, or is about to.
+    /// Groups `partitions` by their other live owners, current or future.
     pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
         let view = self.core.coordinator.view.load();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
@@ -580,8 +576,7 @@ impl CatchUp {
         peers
     }
 
-    /// Takes this node for one that has just started: it was out of the quorums, and hears the others before it
-    /// coordinates again.
+    /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
     pub fn catch_up_again(&self) {
         if self.core.coordinator.view.load().is_alone() {
             return;

@@ -1,4 +1,4 @@
-//! The one handle by which clients, links and peers reach the node: what lies behind it is another after a recovery.
+//! The handle through which connections reach the [`Node`], which is replaced when the store recovers from a failure.
 
 use std::sync::Arc;
 
@@ -6,29 +6,27 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::Node;
 
-/// The node that this process is now. Its store may fail and be opened again: then another node, made over it, takes this
-/// one's place, and connections go on. Cheap to clone; all clones are one.
+/// A shared handle to this process's current [`Node`]. When a failed store is reopened, a new node replaces the old one and
+/// connections stay open. Clones are cheap and see the same node.
 #[derive(Clone)]
 pub struct CurrentNode(Arc<ArcSwap<Node>>);
 
 impl CurrentNode {
-    /// A handle to `node`.
     pub fn new(node: Arc<Node>) -> CurrentNode {
         CurrentNode(Arc::new(ArcSwap::new(node)))
     }
 
-    /// The node. A caller that does several things that belong together (a ticket and the wait for
-    /// it) asks once.
+    /// Returns the current node. Use one result for related operations, such as submitting a write and waiting for its commit.
     pub fn get(&self) -> Arc<Node> {
         self.0.load_full()
     }
 
-    /// The node, for a moment: cheaper than [`CurrentNode::get`].
+    /// Borrows the current node briefly, which is cheaper than [`CurrentNode::get`].
     pub fn load(&self) -> Guard<Arc<Node>> {
         self.0.load()
     }
 
-    /// Puts `node` in its place. What has begun goes on with the old one.
+    /// Replaces the node. Operations in progress continue with the old node.
     pub fn replace(&self, node: Arc<Node>) {
         self.0.store(node);
     }

@@ -1,5 +1,4 @@
-//! What nodes tell each other of themselves, for an operator who looks at the whole cluster through
-//! one of them.
+//! Collects the status of all members, so that an operator can inspect the cluster through one node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -13,37 +12,36 @@ use crate::cluster::ClusterView;
 use crate::peer::{ClusterRequest, Request, Response};
 use crate::resp::Reply;
 
-/// The source of a node's description: the server of its clients.
+/// The source of a node's status report, implemented by the server.
 pub trait Describes: Send + Sync {
-    /// How the node is now.
+    /// Returns the node's current status.
     fn describe(&self) -> Reply;
 }
 
-/// Why a member has not described itself.
+/// Why a member's status is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoDescription {
-    /// It is taken for dead, and was not asked.
+    /// The member is considered down, and was not asked.
     #[error("it is not reached")]
     Unreached,
-    /// It did not answer in time.
+    /// The member did not respond in time.
     #[error("it takes too long")]
     Slow,
 }
 
 impl Node {
-    /// Sets the source of this node's description. Once: it is served by one server for as long as
-    /// it is there.
+    /// Sets the source of this node's status report. Only the first call has an effect.
     pub fn set_description(&self, by: Weak<dyn Describes>) {
         let _ = self.described_by.set(by);
     }
 
-    /// How this node is; nil if nobody knows.
+    /// Returns this node's status, or nil if no server is attached.
     pub(super) fn description(&self) -> Reply {
         let by: Option<Arc<dyn Describes>> = self.described_by.get().and_then(Weak::upgrade);
         by.map_or(Reply::Nil, |by| by.describe())
     }
 
-    /// What every member says of itself, by its id, or why it says nothing.
+    /// Requests the status of every member, and returns the results by node id.
     pub async fn descriptions(&self) -> BTreeMap<String, Result<Reply, NoDescription>> {
         let view = self.coordinator.view.load_full();
         let asked = view

@@ -1,4 +1,4 @@
-//! The addresses that members have left, this node included. A missing member may have taken one of them.
+//! The former addresses of all members, including this node. An unreachable member may have moved to one of them.
 //!
 //! Two nodes that swap addresses each dial only themselves, so they meet only at an address that one has left. The list
 //! is stored, because both may restart again before they meet.
@@ -15,12 +15,12 @@ const KEY: &[u8] = b"former addresses";
 /// How many addresses are kept per member. The oldest go first.
 const PER_MEMBER: usize = 4;
 
-/// Addresses that were left since all members were last live, oldest first.
+/// Addresses that members have vacated since all members were last live, oldest first.
 pub(super) struct FormerAddresses(VecDeque<String>);
 
 impl FormerAddresses {
-    /// The stored addresses, and those of the membership stored under `membership_key` that are outdated `now`.
-    /// They are hints, so what cannot be read is left out.
+    /// Loads the stored addresses, and adds those that changed between the stored membership and `now`. Unreadable data is
+    /// ignored, since the addresses only aid discovery.
     pub fn load(store: &dyn Store, membership_key: &[u8], now: &Membership) -> FormerAddresses {
         let stored = |key: &[u8]| {
             store

@@ -1,7 +1,7 @@
 //! Gossip: pings, and what their answers say about members, layouts and clocks.
 //!
-//! Every node pings every other one. Membership is a small set that people decide on, and liveness must be whether *this*
-//! node reaches a peer, so nothing is gained by asking a few at random and passing rumours on.
+//! Every node pings every other node. The membership is small and managed by operators, and liveness means that *this* node
+//! reaches a peer, so random probing and rumour spreading would gain nothing.
 //!
 //! Libraries such as foca and chitchat do that for clusters of thousands. The full mesh costs four small messages a
 //! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
@@ -26,7 +26,7 @@ pub struct Gossip {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     members: Arc<Members>,
-    /// Members with the same members and another layout.
+    /// Peers that agree on the membership but have a different layout.
     disputed: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -61,12 +61,12 @@ impl Gossip {
                     .env
                     .spawn(Box::pin(self.liveness.clone().probe_some(peer)));
             }
-            // Evidence does not wait for the next ping.
+            // Sleep until the next ping is due, or a failed call makes a peer suspect.
             self.liveness.await_evidence(wait).await;
         }
     }
 
-    /// Pings out of turn, when reads need their leases renewed.
+    /// Sends extra pings when read leases need renewal.
     pub(super) async fn lease_loop(self: Arc<Self>) {
         let leases = self.core.coordinator.leases();
         while !self.core.is_stopping() {
@@ -92,7 +92,7 @@ impl Gossip {
         }
     }
 
-    /// Asks every member how it is, once, and waits for those that answer: with the question goes how this node is.
+    /// Pings every member once to exchange health states, and waits for the responses or their timeouts.
     pub async fn ping_all(self: &Arc<Self>) {
         self.members.refresh(false);
         join_all(
@@ -104,7 +104,7 @@ impl Gossip {
         .await;
     }
 
-    /// Asks a member how it is, and for read leases.
+    /// Pings a member to exchange health states and request read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let leases = self.core.coordinator.leases().request(peer);
         let digest = self.members.digest();
@@ -148,7 +148,7 @@ impl Gossip {
         }
     }
 
-    /// What this node sees.
+    /// Returns this node's uptime, and the members that it considers down or not ready.
     pub(super) fn outlook(&self) -> Outlook {
         let view = self.core.coordinator.view.load();
         let misses = view
@@ -161,14 +161,14 @@ impl Gossip {
         }
     }
 
-    /// A peer says what it sees, and of which members it knows.
+    /// Records a peer's uptime, and the members that it considers unavailable.
     pub(super) fn note_outlook(&self, peer: NodeId, outlook: Outlook, theirs: &Digest) {
         let Outlook { uptime_ms, misses } = outlook;
         self.core
             .coordinator
             .uptimes()
             .note(peer, uptime_ms, self.core.env.uptime_ms());
-        // A peer cannot report members as missing that it has not heard of.
+        // Use the list only if the memberships match: a peer cannot report on members that it does not know.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
@@ -221,8 +221,8 @@ impl Gossip {
         }
     }
 
-    /// How many milliseconds ago a member answered this node; none if it did not, is known to be away, or lives on in a
-    /// later life than the one that is meant.
+    /// Returns the milliseconds since a member last responded. Returns `None` if it never did, is known to be down, or has an
+    /// incarnation later than `incarnation`.
     pub(super) fn last_contact_ms(&self, about: NodeId, incarnation: u64) -> Option<u64> {
         if self
             .members
@@ -242,12 +242,12 @@ impl Gossip {
             .map(|silence| silence.as_millis() as u64)
     }
 
-    /// Members that know the same members as this node and have another layout.
+    /// Returns the peers that agree on the membership but have a different layout.
     pub fn disputed(&self) -> Vec<NodeId> {
         self.disputed.lock().iter().copied().collect()
     }
 
-    /// A link to `peer` was made: it is there. How it is, it says when it answers.
+    /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
     pub fn met(&self, peer: NodeId) {
         self.core.coordinator.uptimes().doubt(peer);
         self.liveness
@@ -256,12 +256,12 @@ impl Gossip {
         self.members.refresh(false);
     }
 
-    /// A link to `peer` broke. It may be there all the same: it is asked at once.
+    /// Records that a link to `peer` broke. The peer may still be live, so it is pinged at once.
     pub fn broke(&self, peer: NodeId) {
         self.liveness.doubt(peer, Doubt::Unanswered);
     }
 
-    /// No link to `peer` could be made.
+    /// Records that connecting to `peer` failed.
     pub fn lost(&self, peer: NodeId) {
         self.liveness.detector().refused(peer, self.liveness.now());
         self.members.refresh(false);

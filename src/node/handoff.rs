@@ -1,8 +1,8 @@
-//! Hinted handoff: a stand-in's hints are delivered to the owners they name, and regions that
-//! this node holds without owning them are given back and then forgotten (see rule 4 (handoff)).
+//! Hinted handoff: a stand-in delivers its hints to the owners. Regions that this node holds but does not own are handed off and
+//! then dropped (see rule 4 (handoff)).
 //!
-//! Hints are the fast path for short absences. Losing them loses no data, because owners pull the
-//! whole region before it is forgotten.
+//! Hints are the fast path for short outages. Losing them loses no data, because owners pull the whole region before it is
+//! dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +20,21 @@ use crate::model::Delta;
 use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
 use crate::replication::repair::throttle::Work;
 
-/// How often to look for something to hand off.
+/// The interval between checks for data to hand off.
 const PAUSE: Duration = Duration::from_millis(250);
-/// How often to look for hints while this node is about to end.
+/// The interval between checks for hints during shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Bytes of hints on their way to one owner at a time.
+/// The maximum bytes of hints in flight to one owner.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Windows that one owner gets in a row.
+/// The maximum number of consecutive batches of hints for one owner.
 const WINDOWS: usize = 16;
-/// Pauses after an attempt that came to nothing: the first, and the longest.
+/// The initial and the maximum delay after a failed attempt.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// Forgetting a region is one batch that delays all other writes. After each, the node rests for
-/// this multiple of the time it took, up to this limit, so that fewer than 1 % of commands are
-/// affected.
+/// Dropping a region is one batch that delays all other writes. The node then pauses for this multiple of the time taken, up to
+/// this limit, so that fewer than 1 % of commands are affected.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
 
-/// When to try again, by what was tried.
+/// Exponential backoff: the next retry time and the current delay for each key.
 #[derive(Debug)]
 struct BackOff<K>(BTreeMap<K, (Instant, Duration)>);
 
@@ -61,8 +60,8 @@ impl<K: Ord + Copy> BackOff<K> {
     }
 }
 
-/// Which nodes have pulled a region as it was when it had this digest: owners, each with the life
-/// in which it did. A later life may have forgotten it.
+/// The owners that have pulled a region while it had this digest. Each is recorded with its incarnation, since a restart may lose
+/// the data.
 #[derive(Debug, Default)]
 struct Given {
     digest: (u128, u64),
@@ -81,7 +80,7 @@ impl Handoff {
         Arc::new(Handoff { core: core.clone() })
     }
 
-    /// Delivers hints to each owner that is live, all owners at the same time and each owner's in their order.
+    /// Delivers hints to all live owners concurrently, in order for each owner.
     pub(super) async fn hint_loop(self: Arc<Self>) {
         let mut back_off = BackOff::new();
         while !self.core.is_stopping() {
@@ -106,7 +105,7 @@ impl Handoff {
         }
     }
 
-    /// Waits until those owners that are live have all that is kept for them; answers how many hints are left for others.
+    /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
     pub async fn hand_off_hints(&self) -> u64 {
         loop {
             let kept = self.core.replica().hints().stats();
@@ -120,14 +119,13 @@ impl Handoff {
         }
     }
 
-    /// Whether there is a node to deliver an owner's hints to: itself or, if it is no member any
-    /// more, the owners of today.
+    /// Whether an owner's hints can be delivered: the owner is live, or it has left and the current owners receive them.
     fn takes_hints(&self, owner: NodeId) -> bool {
         let view = self.core.coordinator.view.load();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
     }
 
-    /// Delivers an owner's hints until there are none, or it is time to look at the other owners; says whether all went well.
+    /// Delivers up to [`WINDOWS`] batches of hints to an owner. Returns false on any failure.
     async fn deliver_hints(self: &Arc<Self>, owner: NodeId) -> bool {
         let mut after = None;
         for _ in 0..WINDOWS {
@@ -158,7 +156,7 @@ impl Handoff {
         true
     }
 
-    /// Delivers some hints; answers the numbers of those that arrived.
+    /// Sends hints, and returns the ids of the acknowledged ones.
     async fn deliver(self: &Arc<Self>, owner: NodeId, hints: Vec<(u64, u64, Delta)>) -> Vec<u64> {
         let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
             (sum.0 + delta.rows.len(), sum.1 + delta.weight())
@@ -168,7 +166,7 @@ impl Handoff {
             .throttle
             .take_rows(Work::Repair, rows, bytes)
             .await;
-        // All leave before the first is waited for, in their order.
+        // Send all hints in order before waiting for any response.
         let sent: Vec<_> = hints
             .into_iter()
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
@@ -230,7 +228,7 @@ impl Handoff {
         }
     }
 
-    /// Gives back what this node holds and does not own, once the owners are there or have all hints.
+    /// Hands off and drops the regions that this node does not own, once all their owners are live or no hints remain.
     pub(super) async fn give_back_loop(self: Arc<Self>, is_restoring: impl Fn() -> bool + Send) {
         let mut back_off = BackOff::new();
         let mut given = BTreeMap::new();
@@ -256,11 +254,10 @@ impl Handoff {
         }
     }
 
-    /// How long to rest after forgetting a region took `took`. No rest is needed without clients to
-    /// delay.
+    /// Returns the pause after dropping a region, given the time that the drop `took`. It is zero if no clients could be delayed.
     fn rest_after(&self, took: Duration, restoring: bool) -> Duration {
         if restoring {
-            // A restore waits for this, and the usual rest would add seconds to it for every region.
+            // A restore waits for the handoff, and the usual pause would add seconds per region.
             return Duration::ZERO;
         }
         let view = self.core.coordinator.view.load();
@@ -295,17 +292,16 @@ impl Handoff {
         held
     }
 
-    /// Whether this node is to keep what it has of a region: as a node that holds it, or as long as
-    /// it coordinates it for owners that are not ready, since what it has heard of a key must be
-    /// there when it evaluates.
+    /// Whether this node must keep a region: it is a replica of the region, or it coordinates for owners that are not ready and
+    /// needs the fetched rows to evaluate commands.
     fn keeps(&self, region: Region) -> bool {
         let view = self.core.coordinator.view.load();
         view.holds(region)
             || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
     }
 
-    /// Has every live owner pull a region, W of them at least that count in quorums; says whether all have it as it was when
-    /// the first was asked. Owners that have pulled it as it is now are not asked again.
+    /// Asks every live owner to pull a region; at least W of them must count in quorums. Returns whether all have the state from
+    /// the start of the call. Owners that already pulled this state are skipped.
     async fn give_back(self: &Arc<Self>, region: Region, given: &mut Given) -> bool {
         let committer = self.core.replica().committer();
         let digest = self.core.replica().reclaimer().digest(region);
@@ -316,7 +312,7 @@ impl Handoff {
                 timeouts: given.timeouts,
             };
         }
-        // What owners pull is read from the store.
+        // Owners pull from the store, so pending writes must be committed first.
         if committer.wait(committer.last()).await.is_err() {
             return false;
         }
@@ -328,7 +324,7 @@ impl Handoff {
             .all(|(owner, incarnation)| given.to.get(owner) == Some(incarnation))
     }
 
-    /// Forgets a region unless it has changed since its digest was this one; says whether it did.
+    /// Drops a region if it still has this digest. Returns whether it was dropped.
     async fn forget(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
         let committer = self.core.replica().committer();
         // A new layout may have made this node an owner of the region.
@@ -348,7 +344,7 @@ impl Handoff {
         stored
     }
 
-    /// Live owners of a region, each in its present life; none if too few of them count.
+    /// Returns the live owners of a region with their incarnations, or `None` if they cannot form a write quorum.
     fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.core.coordinator.view.load();
         let owners = view.holders(region);
@@ -386,7 +382,7 @@ impl Handoff {
         given.to.extend(pulled.into_iter().flatten());
     }
 
-    /// Has every other owner that is live pull a region as it is here; says whether all did.
+    /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
     pub(super) async fn offer(&self, region: Region) -> bool {
         let view = self.core.coordinator.view.load_full();
         let owners = view
@@ -400,7 +396,7 @@ impl Handoff {
         let live: BTreeMap<NodeId, u64> = live
             .map(|owner| (owner.member.id, owner.member.incarnation))
             .collect();
-        // The caller keeps no count of its attempts.
+        // Use the longest timeout, since the caller does not count its attempts.
         let mut given = Given {
             timeouts: timeouts::node::PULL_DOUBLINGS,
             ..Given::default()
@@ -409,7 +405,7 @@ impl Handoff {
         given.to.len() == live.len()
     }
 
-    /// Pulls a region that `from` is about to forget.
+    /// Pulls a region that `from` is handing off.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
         if !self.core.replica().knows(region) || !self.core.coordinator.view.load().holds(region) {
             return Response::Refused(PeerRefusal::NotOwner(region));
@@ -427,7 +423,7 @@ impl Handoff {
     }
 }
 
-/// Whether a peer that was asked to apply a delta has it, whatever else it says.
+/// Whether the response shows that the peer has stored the delta.
 fn has_it(answer: &Result<Response, CallError>) -> bool {
     matches!(
         answer,

@@ -1,5 +1,5 @@
-//! Changes of layout as this node takes part in them: it says how far it has come, pulls what it is to own, and proposes
-//! what it was told to (see [`crate::cluster::change`]).
+//! This node's role in layout changes: it reports its progress, pulls its new partitions, and proposes the changes that operators
+//! request (see [`crate::cluster::change`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::ring::Layout;
 
 /// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often to look while no change is on its way.
+/// The polling interval while no layout change is in progress.
 const IDLE: Duration = Duration::from_secs(1);
-/// How often to look whether commands are over.
+/// The interval between checks whether client commands have finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Partitions that are pulled before others are told that they are here.
+/// The number of partitions pulled between two progress reports to peers.
 const AT_ONCE: usize = 16;
-/// Others that are told at once what is new.
+/// The maximum number of peers that are notified of a membership change directly.
 const NOTIFIED_AT_ONCE: usize = 8;
 
 /// Why an operator's change of the layout is refused.
@@ -42,10 +42,10 @@ pub enum LayoutError {
     /// This node has just started, and all peers still look dead.
     #[error("this node has not looked yet who is live")]
     LivenessUnknown,
-    /// The staged changes would take the weight of every member.
+    /// The staged changes would leave no member with a positive weight.
     #[error("nobody would be left to own anything")]
     NoOwnersLeft,
-    /// A commit has nothing to do.
+    /// There are no staged changes to commit.
     #[error("nothing is staged")]
     NothingStaged,
     /// The node to be changed is unknown, or was removed.
@@ -56,12 +56,7 @@ pub enum LayoutError {
     NoMember(NodeId),
     /// The node to be removed still runs.
     #[error("node {name} ({id}) is live: have it leave, or stop it first")]
-    Live {
-        /// The node's name.
-        name: String,
-        /// The node's id.
-        id: NodeId,
-    },
+    Live { name: String, id: NodeId },
     /// The node to be replaced has no place in the layout.
     #[error("the node to be replaced owns nothing: name the dead node first, then the new one")]
     NothingToReplace,
@@ -73,52 +68,40 @@ pub enum LayoutError {
     Proposal(#[from] ProposalError),
 }
 
-/// What an operator wants of the next layout.
+/// An operator's request to change the layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LayoutRequest {
-    /// A member gets a place: of this weight and zone, or those that it names itself.
+    /// Adds a member to the layout, or changes its weight or zone. Omitted values default to the member's own.
     Join {
-        /// The member.
         node: NodeId,
-        /// Its part of the data, relative to others'; 0: none.
+        /// The member's relative share of the data; 0 for no data.
         weight: Option<u32>,
-        /// Its failure zone.
         zone: Option<String>,
     },
-    /// A member stands in another zone, whether it has a place or not.
-    Zone {
-        /// The member.
-        node: NodeId,
-        /// Its failure zone.
-        zone: String,
-    },
-    /// A member gives all that it has to the others, and ends.
+    /// Changes a member's failure zone, even if the member is not in the layout yet.
+    Zone { node: NodeId, zone: String },
+    /// Makes a member hand off all its data and shut down.
     Leave(NodeId),
-    /// A member that is away for good goes, and another gets its place.
-    Replace {
-        /// The member that is away.
-        gone: NodeId,
-        /// The member that gets its place.
-        by: NodeId,
-    },
-    /// A member that is away for good goes.
+    /// Removes a permanently failed member, and assigns its position in the layout to another member.
+    Replace { gone: NodeId, by: NodeId },
+    /// Removes a permanently failed member.
     Remove(NodeId),
-    /// Several such members go, or none of them.
+    /// Removes several permanently failed members atomically.
     RemoveAll(BTreeSet<NodeId>),
-    /// N.
+    /// Sets the default replication factor N.
     Replicas(u8),
-    /// N of one database; none: that of all others.
+    /// Sets the replication factor of one database; `None` restores the default.
     ReplicasOf(Db, Option<u8>),
 }
 
-/// What this node has pulled for the latest change of layout in which it was to own something.
+/// This node's transfer progress in the latest layout change that assigned it new partitions.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Transfer {
-    /// Version of that layout; 0 before the first.
+    /// The version of the target layout; 0 before the first transfer.
     pub version: u64,
-    /// Partitions that it has all of.
+    /// The number of partitions pulled completely.
     pub partitions: usize,
-    /// What came with them, and with those that it is pulling.
+    /// The amount of data received, including that of unfinished partitions.
     pub brought: Brought,
 }
 
@@ -139,7 +122,7 @@ pub struct LayoutChanges {
     liveness: Arc<Liveness>,
     members: Arc<Members>,
     transfer: Mutex<Transfer>,
-    /// Of which layout new owners pull their partitions, and since when.
+    /// The version of the layout whose partitions are being transferred, and the start time.
     pulling: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -158,7 +141,7 @@ impl LayoutChanges {
         })
     }
 
-    /// Takes part in changes of layout.
+    /// Advances layout changes until the node stops.
     pub(super) async fn layout_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let pause = if self.go_on() { PAUSE } else { IDLE };
@@ -166,7 +149,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Says how far this node has come, and does what follows. Whether a change is on its way.
+    /// Publishes this node's progress, and advances the layout change if possible. Returns whether a change is in progress.
     fn go_on(self: &Arc<Self>) -> bool {
         let mut membership = self.members.lock();
         self.note_pulling(&membership);
@@ -182,11 +165,12 @@ impl LayoutChanges {
         if membership.is_founding() {
             return false;
         }
-        let drained = changing && self.acts_by(&membership) && self.members.past_is_over();
+        let drained =
+            changing && self.acts_by(&membership) && self.members.past_epochs_have_ended();
         let before = membership.settled().version();
         let news = founded
             | membership.advance(self.core.me, drained)
-            | self.see_to_itself(&mut membership);
+            | self.make_automatic_changes(&mut membership);
         if !news {
             return changing;
         }
@@ -221,8 +205,8 @@ impl LayoutChanges {
         founds
     }
 
-    /// Tells the others that this node has left, and ends. Nothing of it is written down here: one that starts again before
-    /// anybody has heard of it leaves once more.
+    /// Notifies the peers that this node has left, and shuts it down. The departure is not stored locally, so a node that
+    /// restarts before any peer has learned of it leaves again.
     fn part(self: &Arc<Self>) {
         let this = self.clone();
         self.core.env.spawn(Box::pin(async move {
@@ -243,13 +227,14 @@ impl LayoutChanges {
         }));
     }
 
-    /// Whether a client's command may be waiting for large work. Only members hear of its progress, so this node stays one.
+    /// Whether a client command may be waiting for large work. Only members receive progress reports, so this node must not leave
+    /// yet.
     fn may_await_large_work(&self) -> bool {
         let coordinator = &self.core.coordinator;
         coordinator.load().shares() > 0 && coordinator.progress.later(None).is_some()
     }
 
-    /// Waits for a moment in which no client's command is under way, but not for ever: they may come all the time.
+    /// Waits until no client command is in progress, for at most the peer timeout.
     async fn finish_commands(&self) {
         let end = Instant::now() + self.core.options.peer_timeout;
         while self.core.coordinator.load().shares() > 0 && Instant::now() < end {
@@ -257,15 +242,15 @@ impl LayoutChanges {
         }
     }
 
-    /// Whether the view is that of these members.
+    /// Whether the current cluster view reflects the partition ownership in `membership`.
     fn acts_by(&self, membership: &Membership) -> bool {
         let view = self.core.coordinator.view.load();
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
-    /// The steps that this node takes without an operator: taking its place after joining, ending
-    /// after leaving, and taking removed members out of the layout.
-    fn see_to_itself(&self, membership: &mut Membership) -> bool {
+    /// Makes the changes that need no operator: entering the layout after joining, completing a departure, and taking removed
+    /// members out of the layout. Returns whether the membership changed.
+    fn make_automatic_changes(&self, membership: &mut Membership) -> bool {
         if membership.layouts.change().is_some() || !self.core.is_ready() {
             return false;
         }
@@ -295,7 +280,7 @@ impl LayoutChanges {
                 .get(id)
                 .is_some_and(|member| member.is_present())
         };
-        // A peer that has not heard yet how this node is would find too few of the new owners.
+        // Wait until the peers know this node's health. Otherwise they would find too few of the new owners available.
         let has_met = self.liveness.now()
             >= timeouts::node::first_contact(self.core.options.failure_timeout)
             && !self.core.is_isolated();
@@ -316,7 +301,7 @@ impl LayoutChanges {
         news
     }
 
-    /// Whether this node has given back all that it ever held.
+    /// Whether this node has handed off all its regions and hints.
     fn holds_nothing(&self) -> bool {
         let kept = self
             .core
@@ -334,7 +319,7 @@ impl LayoutChanges {
                 .is_empty()
     }
 
-    /// Tells others what this node knows of the members: all, or as many as that in a large cluster, where pings do the rest.
+    /// Sends the membership to up to [`NOTIFIED_AT_ONCE`] live peers. The others learn of it through pings.
     pub(super) fn spread(self: &Arc<Self>) {
         for peer in self.core.some_live(self.core.me, NOTIFIED_AT_ONCE) {
             let this = self.clone();
@@ -344,13 +329,13 @@ impl LayoutChanges {
         }
     }
 
-    /// Pulls what this node is to own.
+    /// Pulls the partitions that layout changes assign to this node.
     pub(super) async fn transfer_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let work = {
                 let membership = self.members.lock();
                 let wanted = membership.to_pull(self.core.me);
-                // Nearly always there is nothing: no layout is made for that.
+                // Usually there is nothing to pull, so compute the layout only when needed.
                 (!wanted.is_empty()).then(|| (membership.latest(), wanted))
             };
             let trusted = self.core.replica().identity().is_proven()
@@ -365,7 +350,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Pulls partitions from all their owners; says whether this node holds all of them now, and did not before.
+    /// Pulls newly assigned partitions from all their owners. Returns whether this call completed all of them.
     async fn pull_to_own(
         self: &Arc<Self>,
         next: &Layout,
@@ -376,7 +361,7 @@ impl LayoutChanges {
         let mut all = true;
         for group in wanted.chunks(AT_ONCE) {
             let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
-            // Each partition begins with another of its owners: the first has the most to send.
+            // Rotate the order of owners by partition to spread the load, since the first owner sends the most data.
             for round in 0..group
                 .iter()
                 .map(|(_, owners)| owners.len())
@@ -408,7 +393,7 @@ impl LayoutChanges {
             coordinator.writer().note_inherited(|region| {
                 whole.contains(&region.partition) && !coordinator.view.load().owns_region(region)
             });
-            // Where no owner is left nothing above waits, so the loop must not go on unless it gets somewhere.
+            // Report success only after progress. With no owner left nothing above awaits, and the caller would spin.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
         }
         all
@@ -427,7 +412,7 @@ impl LayoutChanges {
         pulled
     }
 
-    /// Says whether that is news.
+    /// Records and announces that these partitions are pulled. Returns whether the membership changed.
     fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
         let news = {
             let mut membership = self.members.lock();
@@ -450,24 +435,23 @@ impl LayoutChanges {
         news
     }
 
-    /// Stages what an operator wants, and, if told to, has it happen.
+    /// Stages an operator's layout request, and starts the change if `commit` is set.
     ///
     /// # Errors
-    /// Nothing has changed then, except that the wish stays staged after a [`LayoutError::Proposal`].
+    /// An error changes nothing, except that the request stays staged after a [`LayoutError::Proposal`].
     pub fn stage_edit(
         self: &Arc<Self>,
         edit: &LayoutRequest,
         commit: bool,
     ) -> Result<(), LayoutError> {
         match edit {
-            // Those that are left may wait for the member that is to go, and not be ready before
-            // that is done.
+            // A removal does not require readiness: the remaining nodes may be unable to catch up until the member is removed.
             LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_) => {
                 self.check_liveness_known()?
             }
             _ => self.check_informed()?,
         }
-        // A member that was removed loses its places without being asked for it again.
+        // A removed member is taken out of the layout automatically, even if this commit fails.
         let is_sure = matches!(edit, LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_));
         let commits = commit && (!is_sure || self.check_informed().is_ok());
         let proposed = self.decide(|next| {
@@ -477,11 +461,11 @@ impl LayoutChanges {
                 let planned = next.planned(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
-            // A removal takes effect alone. What else is staged may be waiting for that very member.
+            // A removal is also checked on its own, since other staged changes may be waiting for the removed member.
             if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
                 return Err(LayoutError::NoOwnersLeft);
             }
-            // In the same decision, or a replaced member's removal could begin by itself first.
+            // Propose in the same update. Otherwise the automatic removal of a replaced member could start first.
             Ok(if commits && !subjects.is_empty() {
                 propose(next, &subjects)
             } else {
@@ -491,7 +475,7 @@ impl LayoutChanges {
         if is_sure { Ok(()) } else { proposed }
     }
 
-    /// The membership that `wish` would produce, and the parts of the next layout that it concerns.
+    /// Previews `edit`: returns the resulting membership, and the parts of the layout that it affects.
     pub fn suppose(&self, edit: &LayoutRequest) -> Result<(Membership, Vec<Subject>), LayoutError> {
         let mut next = self.members.membership();
         next.settle_on(next.settled());
@@ -499,13 +483,13 @@ impl LayoutChanges {
         Ok((next, subjects))
     }
 
-    /// Has what was staged happen: all of it, or what these are about.
+    /// Starts the staged changes that `subjects` names, or all of them if it is empty.
     pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), LayoutError> {
         self.check_informed()?;
         self.decide(|next| propose(next, subjects))
     }
 
-    /// Takes back what was staged.
+    /// Discards the staged changes.
     pub fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
         self.decide(|next| {
             next.revert();
@@ -534,7 +518,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Changes what is known of the members, all of it or nothing, and tells the others.
+    /// Updates the membership atomically, stores it, and notifies the peers.
     fn decide<T>(
         self: &Arc<Self>,
         decide: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
@@ -554,7 +538,7 @@ impl LayoutChanges {
         Ok(decided)
     }
 
-    /// Notes a wish; answers what it is about.
+    /// Stages a request in `next`, and returns the parts of the layout that it affects.
     fn note_edit(
         &self,
         next: &mut Membership,
@@ -564,7 +548,7 @@ impl LayoutChanges {
             LayoutRequest::Join { node, weight, zone } => {
                 let own = own_place(next, *node)?;
                 let place = next.staged_place(*node).unwrap_or_else(|| own.clone());
-                // One that was drained joins again as it would for the first time.
+                // A drained member rejoins with its configured weight.
                 let usual = if place.weight == 0 {
                     own.weight
                 } else {
@@ -641,7 +625,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Notes since when new owners pull, whichever they are.
+    /// Records when the transfer phase of the current layout change began.
     fn note_pulling(&self, membership: &Membership) {
         let version = membership.is_joint().then(|| membership.latest().version());
         let mut pulling = self.pulling.lock();
@@ -650,24 +634,24 @@ impl LayoutChanges {
         }
     }
 
-    /// For how long new owners have pulled what they are to own by the change on its way.
+    /// Returns how long the current layout change has been transferring partitions.
     pub fn pulling_for(&self) -> Option<Duration> {
         self.pulling.lock().map(|(_, since)| since.elapsed())
     }
 
-    /// How long a new owner needs for what it lacks, if it goes on as it did: of so many partitions it holds some. None if it
-    /// lacks nothing, or nobody knows yet.
+    /// Estimates the remaining transfer time of a new owner that has `held` of `due` partitions. Returns `None` before the first
+    /// partition and after the last.
     pub fn time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
         let took = self.pulling_for().filter(|_| 0 < held && held < due)?;
         Some(took.mul_f64((due - held) as f64 / held as f64))
     }
 
-    /// What this node has pulled lately in order to own it.
+    /// Returns the progress of this node's latest partition transfer.
     pub fn transfer(&self) -> Transfer {
         *self.transfer.lock()
     }
 
-    /// Whether this node is on its way out.
+    /// Whether this node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
         let membership = self.members.lock();
         let own = membership.members.get(&self.core.me);
@@ -696,7 +680,7 @@ fn log_proposal(next: &Layout) {
     );
 }
 
-/// The place that a member names itself.
+/// Returns the weight and zone that a member is configured with.
 fn own_place(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
     let member = members
         .members

@@ -20,15 +20,15 @@ const REAP_PAUSE: Duration = Duration::from_millis(100);
 const QUEUES_PAUSE: Duration = Duration::from_millis(500);
 /// How often to check for siblings that a deposed coordinator left.
 const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
-/// The pause between two turns at reclaiming room: while there is more to do, and otherwise.
+/// The pause between two batches of space reclamation: while work remains, and when idle.
 const RECLAIM_PAUSES: (Duration, Duration) =
     (Duration::from_millis(10), Duration::from_millis(500));
 const TEND_PAUSE: Duration = Duration::from_millis(250);
-/// Housekeeping turns between two checkpoints, which write clocks and let the store tidy itself.
+/// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
 const TURNS_TO_CHECKPOINT: u32 = 240;
-/// Turns of the purge between two attempts to collect range tombstones.
+/// Purge iterations between two attempts to collect range tombstones.
 const TURNS_TO_FORGET: u32 = 10;
-/// Rows that one turn of a purge looks at: commands of that partition wait for it.
+/// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
 const PURGE_BATCH: usize = 250;
 
 /// The small periodic jobs: expiry, purging, checkpoints and the like.
@@ -94,7 +94,7 @@ impl Chores {
         }
     }
 
-    /// Takes rows that a clear has hidden out of the store, then lets the clear go.
+    /// Deletes the rows that a region's range tombstone hides, and then drops the tombstone.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
         let Some(ticket) = self.core.replica().reclaimer().hidden_until(region) else {
             return Ok(());
@@ -121,8 +121,8 @@ impl Chores {
         self.core.replica().reclaimer().drop_clear(region)
     }
 
-    /// Takes rows of collections that were ended by a clock out of the store; then, if it `forgets`, lets such clocks go of
-    /// which every owner has all.
+    /// Deletes the collection elements that range tombstones hide. If `forgets` is set, also drops the tombstones that every
+    /// owner has caught up with.
     async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
         let ended = self.core.replica().reclaimer().ended(region);
         for head in &ended {
@@ -160,7 +160,7 @@ impl Chores {
                     .purge_key(region, &head, &row, PURGE_BATCH)
             })
             .await;
-            // What was not looked at may be there still.
+            // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.core
@@ -181,7 +181,7 @@ impl Chores {
             .purged_key(region, head, &hidden)
     }
 
-    /// Decides on the pace of background work anew, several times a second.
+    /// Adjusts the rate of background work several times a second.
     pub(super) async fn throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
@@ -189,7 +189,7 @@ impl Chores {
         }
     }
 
-    /// Gives back the room of large values that were deleted.
+    /// Reclaims the disk space of deleted large values.
     pub(super) async fn reclaim_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let replica = self.core.replica().clone();
@@ -212,7 +212,7 @@ impl Chores {
         }
     }
 
-    /// Tells the other nodes where this one is busy with something large.
+    /// Reports to the peers in which regions this node has large work in progress.
     pub(super) async fn progress_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
@@ -243,7 +243,7 @@ impl Chores {
 
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
-        // A store that has failed is not tended any more: it will be opened again, or it ends.
+        // Stop when the store fails: it will be reopened, or the process will exit.
         while !self.core.is_stopping() && self.core.replica().intake().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
             self.core.coordinator.long_replies().forget_idle();

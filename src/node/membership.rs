@@ -1,8 +1,8 @@
-//! Members and views: learning of others, admitting newcomers, and swapping the view when something changed.
+//! Cluster membership: merges peers' records, admits new nodes, and replaces the cluster view after a change.
 //!
-//! Pings carry a digest of members and layout; the full set travels only if that differs. An id belongs to one node at
-//! a time: a second claimant is dismissed while the first answers, and the first once a later incarnation has started.
-//! A node without its directory gets the id of its name back if no node reaches that member.
+//! Pings carry a digest of members and layout; the full membership is sent only if digests differ. An id belongs to one node at a
+//! time: a second claimant is dismissed while the first responds, and the first is dismissed once a later incarnation has
+//! started. A node that lost its data directory regains its id by name, if no node can reach the old member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,18 +27,18 @@ use crate::storage::{Change, Space};
 /// The key in [`Space::Node`] under which the membership is stored.
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
 
-/// Why a node ends that was told to leave.
+/// The shutdown message of a node that has left its cluster on request.
 const LEFT: &str = "this node has left its cluster: the others have what it had";
 
-/// Why a node is no member any more.
+/// Why a node has stopped being a member.
 enum Departure {
-    /// It was told to leave, and has handed over its data.
+    /// The node left on request, and has handed off its data.
     Left,
-    /// It was removed or replaced.
+    /// The node was removed or replaced.
     Dismissed(String),
 }
 
-/// The members as this node knows them. It alone stores them and swaps the view.
+/// This node's copy of the membership. Only this type stores the membership and replaces the cluster view.
 pub struct Members {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
@@ -46,17 +46,17 @@ pub struct Members {
     former_addresses: Mutex<FormerAddresses>,
     /// Digest of the membership, for pings.
     digest: Mutex<Digest>,
-    /// There are others, some were live, and now none is.
+    /// Whether this node has lost contact with all its peers.
     lonely: AtomicBool,
-    /// The incarnation of the last life that its disk knows of.
+    /// This node's previous incarnation, as recorded on its disk.
     last_incarnation: AtomicU64,
-    /// Others know of a later life than its disk does.
+    /// Whether peers know a later incarnation of this node than its disk records.
     outlived: AtomicBool,
-    /// Why this node is no member any more.
+    /// Set when this node stops being a member.
     dismissed: OnceLock<Departure>,
     /// Notified when this node stops being a member.
     dismissal: Notify,
-    /// Former ownership epochs of which something may still be under way.
+    /// Earlier ownership epochs that running commands may still use.
     past: Mutex<Vec<Weak<OwnershipEpoch>>>,
 }
 
@@ -83,14 +83,14 @@ impl Members {
         })
     }
 
-    /// Stores the members as they were when the node was made.
+    /// Stores the current membership.
     pub fn keep_membership(&self) {
         self.keep(&self.membership.lock());
     }
 
-    /// Takes over what another node knows of the members.
+    /// Merges a peer's membership into this node's.
     pub fn learn(&self, theirs: &Membership) {
-        // A stopped node would take its own successor for a stranger under its id.
+        // A stopped `Node` would mistake its replacement for another process that uses its id.
         if self.core.is_stopping() {
             return;
         }
@@ -99,7 +99,7 @@ impl Members {
             let before = mine.clone();
             let changed = mine.merge(theirs);
             if changed {
-                self.stand_for_itself(&mut mine, before.members.get(&self.core.me).cloned());
+                self.reconcile_own_record(&mut mine, before.members.get(&self.core.me).cloned());
                 self.note_incarnations(&mine, &before);
                 self.keep_owners(&mut mine, &before);
                 self.note_refusal(&mine, &before);
@@ -115,8 +115,7 @@ impl Members {
         }
     }
 
-    /// What this node holds does not change hands because a member came or went: only a change of
-    /// layout does that.
+    /// Freezes the initial layout if this node holds data, so that a membership change alone cannot reassign partitions.
     fn keep_owners(&self, members: &mut Membership, before: &Membership) {
         if members.is_founding() && self.core.holds_data() {
             let settled = before.settled();
@@ -126,7 +125,7 @@ impl Members {
         }
     }
 
-    /// Another node's proposal has won over the one that was known here.
+    /// Logs and counts the case that a concurrent layout proposal has replaced the one that this node knew.
     fn note_refusal(&self, members: &Membership, before: &Membership) {
         let next =
             |members: &Membership| members.layouts.change().map(|change| change.next.clone());
@@ -156,11 +155,10 @@ impl Members {
         }
     }
 
-    /// Acts on the peers' record of this node. The node ends if it was removed, or if another
-    /// process started a later incarnation under its id. If a former incarnation of its own only
-    /// looks later because the clock was set back, it takes a higher one.
-    fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
-        // One that has left by itself is about to end.
+    /// Acts on the peers' record of this node. The node shuts down if it was removed, or if another process started a later
+    /// incarnation under its id. If its own former incarnation is higher because the clock was set back, it takes a higher one.
+    fn reconcile_own_record(&self, members: &mut Membership, own: Option<Member>) {
+        // A node that has left voluntarily is already shutting down.
         let own = own.filter(Member::is_present);
         let (Some(own), Some(recorded)) = (own, members.members.get_mut(&self.core.me)) else {
             return;
@@ -171,7 +169,7 @@ impl Members {
             let is_here = recorded.peer_port == own.peer_port
                 && (recorded.host == own.host || own.host.is_empty());
             if is_here {
-                self.is_outlived();
+                self.mark_disk_outdated();
                 let incarnation = recorded.incarnation.saturating_add(1);
                 *recorded = Member {
                     incarnation,
@@ -188,26 +186,26 @@ impl Members {
         }
     }
 
-    /// From its disk this node knows that its last life had this incarnation; 0 if it had none.
+    /// Sets this node's previous incarnation as read from disk; 0 on the first start.
     pub fn remembers(&self, last_incarnation: u64) {
         self.last_incarnation
             .store(last_incarnation, Ordering::Relaxed);
     }
 
-    /// Takes in a welcome. It is true of the cluster even if it comes from another member than was dialled.
+    /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
     pub fn welcomed(&self, membership: &Membership, former: Option<u64>) {
         self.was_known(former);
         self.learn(membership);
     }
 
-    /// Where to look for the members that this node does not reach: at `seeds` and at the addresses that members have
-    /// left, unless a live member is there. Nowhere if it reaches all.
+    /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
+    /// members. The result is empty if all members are live.
     pub fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
         let view = self.core.coordinator.view.load();
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
             if let Some(change) = former.clear() {
-                // If this fails, the next start only has some useless hints.
+                // If this fails, the next start merely tries some stale addresses.
                 let _ = self.core.replica().committer().submit([change], &[]);
             }
             return BTreeSet::new();
@@ -219,36 +217,35 @@ impl Members {
         addresses
     }
 
-    /// Others knew this node under the incarnation `former` until now. If that is later than the
-    /// last life that its disk knows of, the disk is an older one, or another process took this
-    /// node's place meanwhile: what it acknowledged then is not here.
+    /// Checks the incarnation under which peers last knew this node. If it is later than the one on disk, the disk is outdated or
+    /// another process used this id, so acknowledged writes may be missing.
     fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
         if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
             && former != own
         {
-            self.is_outlived();
+            self.mark_disk_outdated();
         }
     }
 
-    fn is_outlived(&self) {
+    fn mark_disk_outdated(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
             tracing::warn!("Others know of a later life of this node than its disk does");
             self.core.catch_up_due.notify_one();
         }
     }
 
-    /// This node is no member any more: it is to end, and to say why.
+    /// Ends this node's membership, so that it shuts down and reports `why`.
     pub fn dismiss(&self, why: &str) {
         self.depart(Departure::Dismissed(why.to_owned()));
     }
 
-    /// Ends this node after it has handed over its data.
+    /// Shuts this node down after it has handed off its data.
     pub(super) fn leave(&self) {
         self.depart(Departure::Left);
     }
 
-    /// Whether this node is no member any more since it was told to leave, and did.
+    /// Whether this node has left the cluster on request.
     pub fn has_left(&self) -> bool {
         matches!(self.dismissed.get(), Some(Departure::Left))
     }
@@ -267,7 +264,7 @@ impl Members {
             .is_some_and(|member| !member.is_present())
     }
 
-    /// Why this node is no member any more, if it is none.
+    /// Returns why this node's membership ended, or `None` while it is a member.
     pub fn why_dismissed(&self) -> Option<&str> {
         self.dismissed.get().map(|departure| match departure {
             Departure::Left => LEFT,
@@ -275,7 +272,7 @@ impl Members {
         })
     }
 
-    /// Resolves when this node is no member any more, and says why.
+    /// Waits until this node's membership ends, and returns the reason.
     pub async fn dismissed(&self) -> String {
         loop {
             if let Some(why) = self.why_dismissed() {
@@ -285,8 +282,8 @@ impl Members {
         }
     }
 
-    /// Admits a newcomer, a member that returned with a later incarnation, or, if it is `joining`, one without a
-    /// directory that comes in the place of a member that is away.
+    /// Admits a new node or a restarted member. If `joining` is set, a node with an empty directory may also replace an
+    /// unreachable member of the same name.
     pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, Objection> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
@@ -303,14 +300,14 @@ impl Members {
             let id = other.id;
             let incarnation = other.incarnation;
             if id == newcomer.id {
-                // Others have told of it meanwhile.
+                // A peer has reported the new node in the meantime.
                 return Ok(Reception::Known(incarnation));
             }
             let taken = Objection::NameTaken {
                 name: newcomer.name.clone(),
                 by: id,
             };
-            // One that has just started does not know which members are live.
+            // A node that has just started does not know which members are live.
             let knows = self.liveness.now() >= self.core.options.failure_timeout;
             let free = id != self.core.me
                 && joining
@@ -323,7 +320,7 @@ impl Members {
             };
         }
         if may_hold_data {
-            // It owns nothing until it has what it is to own.
+            // Freeze the layout, so that the new node owns no partition before it has pulled the data.
             next.settle_on(next.settled());
         }
         next.members.insert(newcomer.id, newcomer);
@@ -331,10 +328,10 @@ impl Members {
         Ok(Reception::New)
     }
 
-    /// Why a node that comes under the id of a member cannot be it, if so: it was removed, or it answers elsewhere.
+    /// Returns the reason to dismiss a node that claims a member's id: the member was removed, or responds at another address.
     ///
-    /// A member that has just moved is still taken for live at its old address. So only a new answer from there ends the
-    /// newcomer. While there is just older evidence, or that of others, it is refused and dials again.
+    /// A member that has just moved is still considered live at its old address, so only a fresh response from there dismisses
+    /// the claimant. With only older or indirect evidence, the claimant is refused and dials again.
     async fn displaced(
         &self,
         member: &Member,
@@ -349,7 +346,7 @@ impl Members {
         }
         let answers = id == self.core.me || self.liveness.answers(id, incarnation).await;
         let is_reached = answers || self.liveness.is_reached_by_anyone(id, incarnation).await;
-        // Others may have told of its new place meanwhile.
+        // A peer may have reported the member's new address in the meantime.
         let known = self.lock().members.get(&id).map(|it| it.incarnation);
         if !is_reached || known >= Some(newcomer.incarnation) {
             Ok(None)
@@ -362,8 +359,7 @@ impl Members {
         }
     }
 
-    /// Whether any member may hold data. A member that does not answer may, and may be the only one
-    /// to know it.
+    /// Whether any member may hold data. An unresponsive member is assumed to hold some.
     async fn may_hold_data(&self) -> bool {
         if self.core.holds_data() || !self.membership().is_founding() {
             return true;
@@ -378,7 +374,8 @@ impl Members {
         exchanged.contains(&false) || self.core.holds_data() || !self.membership().is_founding()
     }
 
-    /// Whether a member tells what it knows: one that was admitted a moment ago is not there yet.
+    /// Exchanges memberships with a peer, with retries since a new member may not be listening yet. Returns whether that
+    /// succeeded.
     async fn await_member(&self, peer: NodeId) -> bool {
         let asking = async {
             while !self.exchange_members(peer).await {
@@ -388,7 +385,7 @@ impl Members {
         timeout(timeouts::node::NEW_MEMBER, asking).await.is_ok()
     }
 
-    /// Forms the opinion anew and swaps the view if it differs.
+    /// Re-evaluates the liveness and health of all members, and replaces the cluster view if anything changed.
     pub(super) fn refresh(&self, members_changed: bool) {
         let membership = self.membership.lock();
         let old = self.core.coordinator.view.load_full();
@@ -468,7 +465,7 @@ impl Members {
         self.core.coordinator.waiters().queues().note_move();
     }
 
-    /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
+    /// Requires a catch-up for partitions that this node begins to coordinate or own, since it may have missed their writes.
     fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
         let incarnation = |view: &ClusterView, id| {
             view.nodes
@@ -488,8 +485,7 @@ impl Members {
                 .doubt_grants_of(*id, &new.ring)
         });
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
-        // A node that comes up sees the others one by one, and each may coordinate until the next
-        // is seen.
+        // A starting node discovers its peers one by one, so a partition's coordinator may change several times.
         let changes_hands =
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
         let left = new
@@ -504,7 +500,7 @@ impl Members {
             .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.core.me);
-            // A node that becomes an owner by a change of layout holds all that the others do.
+            // A layout change transfers all data to a new owner, so that owner needs no catch-up.
             let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
             // Coordinating a region for its owners did not give this node all of its rows.
@@ -567,7 +563,7 @@ impl Members {
         }
     }
 
-    /// Tells a peer what this node knows of the members, and learns what it knows. Whether it has heard.
+    /// Exchanges memberships with a peer. Returns whether the peer responded.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
         let call = self.core.env.call(
             peer,
@@ -581,28 +577,27 @@ impl Members {
         true
     }
 
-    /// Whether there are other members, some were live, and now none is.
+    /// Whether this node has lost contact with all its peers.
     pub fn is_lonely(&self) -> bool {
         self.lonely.load(Ordering::Relaxed)
     }
 
-    /// Digest of what this node knows of the members.
+    /// Returns the digest of the membership and layout.
     pub fn digest(&self) -> Digest {
         *self.digest.lock()
     }
 
-    /// This node's own description.
+    /// Returns this node's own member record.
     pub fn member(&self) -> Option<Member> {
         self.membership.lock().members.get(&self.core.me).cloned()
     }
 
-    /// The members as this node knows them.
     pub fn membership(&self) -> Membership {
         self.membership.lock().clone()
     }
 
     /// Whether all commands of earlier ownership epochs have ended.
-    pub(super) fn past_is_over(&self) -> bool {
+    pub(super) fn past_epochs_have_ended(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
         // The holder of a lease may have been removed, and not know of the change.
@@ -614,20 +609,20 @@ impl Members {
         self.membership.lock()
     }
 
-    /// Whether peers have named a later life of this node than its disk knows, since the last call.
+    /// Returns and clears the flag that peers know a later incarnation of this node than its disk records.
     pub(super) fn take_outlived(&self) -> bool {
         self.outlived.swap(false, Ordering::Relaxed)
     }
 }
 
-/// How a node that dials is met.
+/// The result of admitting a connecting node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reception {
-    /// It is a member from now on.
+    /// The node has become a member.
     New,
-    /// It was one before, under this incarnation; or it is to take the place of the member of its name, which had it.
+    /// The node is a known member, or replaces the member of the same name. Holds that member's previous incarnation.
     Known(u64),
-    /// It was one, and is none any more: it was removed, or another process has its id.
+    /// The node was removed, or another process has its id.
     Dismissed(String),
 }
 
@@ -645,7 +640,7 @@ fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
     }
 }
 
-/// How another node looks from here: see [`Standing`].
+/// A peer's liveness and health as this node sees them: see [`Standing`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PeerStatus {
     live: bool,
@@ -653,7 +648,7 @@ pub struct PeerStatus {
     via: Option<NodeId>,
 }
 
-/// Everyone's standing, given how this node is; `others` says how another one looks from here.
+/// Returns the status of every member, using `own` for this node and `others` for its peers.
 pub fn standings(
     membership: &Membership,
     me: NodeId,

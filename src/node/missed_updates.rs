@@ -1,6 +1,4 @@
-//! Missed updates.
-//!
-//! Rows of which an earlier change did not arrive (see rule 11 (missed updates)).
+//! Repairs rows for which this replica has missed an earlier update (see rule 11 (missed updates)).
 //!
 //! A replica may get a delta that supersedes a version it never had. It then cannot know which
 //! older values that version superseded: one may remain, and hide the new value if its stamp is
@@ -8,7 +6,7 @@
 //! fails, the delta is applied but does not count towards the quorum, nor do later ones of that row
 //! until a fetch succeeds.
 //!
-//! An increment has a gap as well where its coordinator counted a version that is unknown here.
+//! An increment also reveals a missed update if its coordinator counted a version that this replica does not know.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,12 +21,12 @@ use crate::base::id::{NodeId, Region};
 use crate::metrics::{self, Cause};
 use crate::model::Delta;
 
-/// Rows that are fetched at once.
+/// The maximum number of rows fetched concurrently.
 const AT_ONCE: usize = 256;
-/// Rows that are remembered until they could be fetched. Of more, syncs heal those that were noted first.
+/// The maximum number of rows that wait to be fetched. Anti-entropy repairs any that are dropped from the set.
 const MOST: usize = 65_536;
 
-/// Rows with gaps.
+/// The rows with missed updates that remain to be fetched.
 pub(super) struct MissedUpdates {
     places: Semaphore,
     open: Mutex<BTreeSet<(Region, Bytes)>>,
@@ -42,7 +40,7 @@ impl MissedUpdates {
         }
     }
 
-    /// Notes the rows of a delta that had a gap before it or have one since; answers them.
+    /// Records the `new` rows with missed updates, and returns all rows of `delta` that remain to be fetched.
     pub(super) fn note(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
         let mut open = self.open.lock();
         if new.is_empty() && open.is_empty() {
@@ -63,7 +61,7 @@ impl MissedUpdates {
 }
 
 impl Node {
-    /// Fetches rows with gaps; says whether none is left in them.
+    /// Fetches rows with missed updates from a peer. Returns whether all fetches succeeded.
     pub(super) async fn fill(
         self: Arc<Self>,
         from: NodeId,

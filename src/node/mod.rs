@@ -1,4 +1,4 @@
-//! A node, assembled: what it holds, what it believes of the others, how it answers them, and what it does by itself.
+//! A complete node: its replica, its view of the cluster, its handlers for peer requests, and its background loops.
 //!
 //! Production and the simulator run this code alike; they differ in the [`Env`] and the store they
 //! bring.
@@ -57,31 +57,30 @@ use crate::env::Env;
 use crate::replica::Replica;
 use crate::replication::{Coordinator, Quorums};
 
-/// What a node is started with, besides its world and its rows.
+/// The settings that a node starts with.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     /// How many databases there are for clients, 1 to 255.
     pub databases: u16,
-    /// R of every database.
+    /// The default read quorum R.
     pub read_quorum: u8,
-    /// W of every database.
+    /// The default write quorum W.
     pub write_quorum: u8,
     /// Databases with quorums of their own: database, R, W.
     pub database_quorums: Vec<(u8, u8, u8)>,
-    /// Databases in which only owners count, and no stand-ins.
+    /// The databases whose quorums count only owners, not stand-ins.
     pub strict: StrictDatabases,
     /// How long a peer may take to answer.
     pub peer_timeout: Duration,
-    /// Silence after which a peer is taken for dead.
+    /// How long a peer may be silent before it is considered down.
     pub failure_timeout: Duration,
-    /// How far clocks may differ: so long after its deadline an expired key is still stored.
+    /// The maximum clock difference between nodes. An expired key stays stored for this long.
     pub max_skew: Duration,
-    /// Within which time every partition is compared with every other owner's.
+    /// The period within which anti-entropy compares every partition with every other owner.
     pub sync_interval: Duration,
-    /// When this node joins a cluster that holds data, it gets its place only when an operator
-    /// commits that.
+    /// Whether this node waits for an operator's commit to enter the layout of a cluster that holds data.
     pub joins_staged: bool,
-    /// Where backups lie.
+    /// The local backup directory.
     pub backups: PathBuf,
 }
 
@@ -103,28 +102,20 @@ impl Default for NodeOptions {
     }
 }
 
-/// A node: its parts, and the answers to its peers. It dereferences to the core that they share.
+/// A node, which owns its components and handles peer requests. It dereferences to the shared [`NodeCore`].
 pub struct Node {
     core: Arc<NodeCore>,
-    /// Failure detection.
     pub liveness: Arc<Liveness>,
-    /// Membership and views.
     pub members: Arc<Members>,
-    /// Pings.
     pub gossip: Arc<Gossip>,
-    /// Changes of layout.
     pub layout: Arc<LayoutChanges>,
     /// The anti-entropy schedule.
     pub sync_schedule: Arc<SyncSchedule>,
-    /// Catch-up after a start, a takeover or amnesia.
     pub catch_up: Arc<CatchUp>,
-    /// Hinted handoff.
     pub handoff: Arc<Handoff>,
-    /// Backups and restores.
     pub backups: Arc<Backups>,
     /// Small periodic jobs.
     pub chores: Arc<Chores>,
-    /// Eviction.
     pub evictor: Arc<Evictor>,
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
@@ -141,7 +132,7 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// A node that knows its members. Nothing runs until [`Node::start`].
+    /// Creates a node with the given membership. Nothing runs until [`Node::start`].
     pub fn new(
         env: Arc<dyn Env>,
         replica: Arc<Replica>,
@@ -199,7 +190,7 @@ impl Node {
         Node::assemble(core, liveness, members)
     }
 
-    /// Makes the remaining parts. Each knows only the parts that it is given here.
+    /// Creates the remaining components, passing each only the components that it depends on.
     fn assemble(core: Arc<NodeCore>, liveness: Arc<Liveness>, members: Arc<Members>) -> Arc<Node> {
         let gossip = Gossip::new(&core, &liveness, &members);
         let sync_schedule = SyncSchedule::new(&core);
@@ -223,7 +214,7 @@ impl Node {
         })
     }
 
-    /// Begins what the node does by itself: pings, syncs, reaping, housekeeping.
+    /// Starts the background loops, such as pings, anti-entropy, expiry and housekeeping.
     pub fn start(self: &Arc<Self>) {
         self.spawn(self.chores.clone().throttle_loop());
         self.spawn(self.gossip.clone().ping_loop());
@@ -250,18 +241,17 @@ impl Node {
         self.env.spawn(Box::pin(task));
     }
 
-    /// This node's own description.
+    /// Returns this node's own member record.
     pub fn member(&self) -> Option<Member> {
         self.members.member()
     }
 
-    /// The members as this node knows them.
     pub fn membership(&self) -> Membership {
         self.members.membership()
     }
 }
 
-/// Lets a node without peers trust itself: no other node can know more, or have data that it lost.
+/// Skips recovery on a node without peers: no other node can confirm its actor id or supply lost data.
 fn trust_alone(replica: &Replica) {
     replica.identity().prove();
     if replica.identity().is_amnesiac() {

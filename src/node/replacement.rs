@@ -1,8 +1,8 @@
 //! When a node may give up a damaged store and refill an empty one by rule 6 (amnesia).
 //!
-//! Most of a damaged store is still readable, and may be the only copy of something. So a node keeps it until the others
-//! have all that it holds. Damaged owners take turns, in the order of their ids, so that their partitions keep a quorum.
-//! They know each other by not being ready.
+//! Most of a damaged store is still readable, and may be the only copy of some data. A node therefore keeps it until peers have
+//! all its data. Damaged owners replace their stores one at a time, in id order, so that their partitions keep a quorum. They
+//! recognize each other by the not-ready state.
 
 use tokio::time::timeout;
 
@@ -19,18 +19,18 @@ pub enum StoreKept {
     /// The layout gives some keys no other owner.
     #[error("this node is the only owner of some keys")]
     SoleOwner,
-    /// Nothing says which cluster an empty store would belong to.
+    /// The membership is unknown, so an empty store could not rejoin the cluster.
     #[error("no file NODE names other members")]
     NoMembers,
-    /// Another owner is down, is refilling, or comes first.
+    /// The named owner is down, is refilling its store, or must replace its store first.
     #[error("it waits for {0} to be up and ready")]
     WaitsFor(String),
-    /// It has writes that no other owner can be relied on for.
+    /// The region has writes of which no other owner has a reliable copy.
     #[error("no intact owner has all that it holds of {0}")]
     OnlyCopy(Region),
 }
 
-/// Checks that all that `me` owns has another owner.
+/// Checks that every region that `me` owns has another owner.
 pub fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), StoreKept> {
     let ring = Ring::new(membership.in_force().layout);
     let is_other = |id: &NodeId| {
@@ -54,11 +54,12 @@ pub fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), Sto
 impl Node {
     /// Checks that the store may be replaced now.
     ///
-    /// Damage that keeps failing reads also fails the syncs that this node waits for. If it `is_in_the_way` like that, one
-    /// of two reasons is enough: intact owners have all, or it is this node's turn and every write went to a second node.
+    /// `is_in_the_way` means that the damage keeps failing reads, and with them the syncs that would copy the data. Either of two
+    /// conditions then suffices: intact owners have all data, or this node is next in order and every write reached a second
+    /// node.
     pub async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
         check_other_owners(&self.membership(), self.me)?;
-        // Of two damaged nodes, at least one must know of the other.
+        // Exchange health states first, so that of two damaged nodes at least one knows of the other.
         self.gossip.ping_all().await;
         let view = self.coordinator.view.load_full();
         let mut awaited = co_owners(&view);
@@ -73,7 +74,7 @@ impl Node {
         for region in self.replica().regions().collect::<Vec<_>>() {
             let mut sources = view.live_holders(region);
             sources.retain(|id| view.counts(*id));
-            // Two damaged owners will do, since they are hardly damaged in the same rows.
+            // Two damaged owners suffice as sources, since they are unlikely to be damaged in the same rows.
             if !is_turn || sources.len() < 2 {
                 sources.retain(|id| is_intact(&view, *id));
             }
@@ -84,7 +85,7 @@ impl Node {
                 return Err(StoreKept::OnlyCopy(region));
             }
         }
-        // Another owner may have found damage meanwhile, and taken this node for one that waits.
+        // Check again: another owner may have found damage meanwhile, and assumed that this node keeps its store.
         self.gossip.ping_all().await;
         let now = self.coordinator.view.load();
         let state = |view: &ClusterView, id| (view.counts(id), is_intact(view, id));
@@ -101,7 +102,7 @@ impl Node {
             && check_other_owners(&self.membership(), self.me).is_ok()
     }
 
-    /// Whether `peers` together have seen all that this node has seen of a region.
+    /// Whether the combined clocks of `peers` cover this node's clock for a region.
     async fn is_held_by(&self, peers: &[NodeId], region: Region) -> bool {
         let (mine, mut theirs) = (self.replica().clock(region), Clock::new());
         for peer in peers {

@@ -1,5 +1,5 @@
-//! Resigning before shutdown. Peers take over coordination, and commands that they forwarded before
-//! they heard of it are still answered. So no client is left with an unknown outcome.
+//! Resigning before shutdown. Peers take over coordination, and this node still completes the commands that they have already
+//! forwarded. No client is left with an unknown outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use super::Node;
 use crate::base::timeouts;
 use crate::peer::{PendingResponse, Response};
 
-/// When no command has come for so long, none is on its way.
+/// After this long without a forwarded command, none is assumed to be in flight.
 const QUIET: Duration = Duration::from_millis(50);
 
 /// Whether a node has given up coordinating, and the commands that others have sent it since.
@@ -30,14 +30,14 @@ impl Resignation {
 }
 
 impl Node {
-    /// Has others coordinate in its place, as far as they can; what is asked here from now on is sent on to them.
+    /// Hands coordination over to peers where possible. This node then forwards new commands to them.
     pub async fn resign(self: &Arc<Self>) {
         self.resignation.given.store(true, Ordering::Relaxed);
         self.gossip.ping_all().await;
     }
 
-    /// Waits until the others send it no commands any more, and have the answers to those that they had sent.
-    pub async fn be_forgotten(&self) {
+    /// Waits, up to a time limit, until peers stop forwarding commands and all forwarded commands are answered.
+    pub async fn drain_forwarded_commands(&self) {
         let Resignation {
             begun, answered, ..
         } = &self.resignation;
@@ -55,7 +55,7 @@ impl Node {
         let _ = timeout(timeouts::node::RESIGNATION, quiet).await;
     }
 
-    /// Counts an answer to a command that came after the resignation.
+    /// Tracks a forwarded command that arrived after this node resigned, so that shutdown waits for its response.
     pub(super) fn answer_late(self: &Arc<Self>, answer: PendingResponse) -> PendingResponse {
         if !self.resignation.is_given() {
             return answer;

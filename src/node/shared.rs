@@ -15,9 +15,7 @@ use crate::replication::Coordinator;
 
 /// The state that every part of a node may use, and the signals by which they wake each other.
 pub struct NodeCore {
-    /// This node's id.
     pub me: NodeId,
-    /// What it coordinates with.
     pub coordinator: Arc<Coordinator>,
     pub(super) env: Arc<dyn Env>,
     pub(super) options: NodeOptions,
@@ -28,7 +26,7 @@ pub struct NodeCore {
     /// Notified when a layout change may have partitions to pull.
     pub(super) transfer_due: Notify,
     pub(super) resignation: Resignation,
-    /// It holds what its partitions' owners should, and may coordinate.
+    /// Whether this node has caught up with its partitions.
     ready: AtomicBool,
     stopping: AtomicBool,
 }
@@ -60,7 +58,7 @@ impl NodeCore {
         self.ready.swap(ready, Ordering::Relaxed)
     }
 
-    /// Ends the loops at their next turn.
+    /// Stops the background loops at their next iteration.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.catch_up_due.notify_one();
@@ -70,26 +68,24 @@ impl NodeCore {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// This node's data.
     pub fn replica(&self) -> &Arc<Replica> {
         &self.coordinator.replica
     }
 
-    /// What it was started with.
     pub fn options(&self) -> &NodeOptions {
         &self.options
     }
 
-    /// Whether it holds what its partitions' owners should, and its store takes writes: whether it may coordinate.
+    /// Whether this node may coordinate: it has caught up, has not resigned, and its store accepts writes.
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
-        // Its peers coordinate for a node with a damaged table, and do not rely on its copies.
+        // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
         let is_damaged =
             self.replica().damage().concerns_store() && !self.coordinator.view.load().is_alone();
         may && !is_damaged && self.replica().intake().takes(Intake::All)
     }
 
-    /// How this node is, for its peers.
+    /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
         // A node that is short of disk space still serves reads, and stores its peers' deltas while
         // it can.
@@ -110,7 +106,7 @@ impl NodeCore {
         }
     }
 
-    /// Whether it has handed over to other nodes, in order to stop.
+    /// Whether this node has handed coordination over to peers in order to shut down.
     pub fn has_resigned(&self) -> bool {
         self.resignation.is_given()
     }
@@ -119,7 +115,7 @@ impl NodeCore {
         self.replica().regions().next().is_some()
     }
 
-    /// Whether there are others, and none of them is live.
+    /// Whether this node has peers and none of them is live.
     pub fn is_isolated(&self) -> bool {
         let view = self.coordinator.view.load();
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1

@@ -1,6 +1,5 @@
-//! The anti-entropy schedule: which partitions were compared with which peer, and when.
-//! The one verified longest ago is compared next, so that
-//! every pair of a partition and a co-owner is verified within a period.
+//! The anti-entropy schedule, which records when each partition was compared with each other owner. The least recently compared
+//! pair comes next, so that every pair is compared within one period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +13,15 @@ use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
 use crate::replication::repair::throttle::Work;
 
-/// In how many steps a period is done: each compares what is due then.
+/// How many times per period the loop checks for comparisons that are due.
 const STEPS: u32 = 8;
-/// Partitions that are compared in one go.
+/// The number of partitions compared per batch.
 const AT_ONCE: usize = 32;
 
 /// A partition and another of its owners.
 type Pair = (Partition, NodeId);
 
-/// When pairs were verified.
+/// When each partition was last compared with each other owner.
 struct Verified {
     began: Instant,
     state: Mutex<State>,
@@ -32,36 +31,34 @@ struct Verified {
 #[derive(Default)]
 struct State {
     verified: BTreeMap<Pair, Instant>,
-    /// To be compared now, whenever it was verified.
+    /// The pairs for which an immediate comparison was requested.
     wanted: BTreeSet<Pair>,
     running: Option<(NodeId, usize)>,
 }
 
-/// A pair that has not been verified for a while.
+/// A partition and another of its owners, with the time since their last comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unverified {
-    /// The partition.
     pub partition: Partition,
-    /// The other owner.
     pub peer: NodeId,
-    /// How long ago they were last compared, or this node started.
+    /// The time since the last comparison, or since this node started if there was none.
     pub age: Duration,
-    /// They have been compared since this node started.
+    /// Whether the pair has been compared since this node started.
     pub once: bool,
 }
 
-/// How comparing gets on.
+/// The progress of anti-entropy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncStatus {
-    /// Within which time every pair of a partition and another owner is to be compared.
+    /// The time within which every partition should be compared with every other owner.
     pub period: Duration,
-    /// How many pairs there are.
+    /// The number of (partition, other owner) pairs.
     pub pairs: usize,
-    /// How many of them have not been compared within twice that time.
+    /// The number of pairs not compared within two periods.
     pub overdue: usize,
-    /// Of these, those whose other owner is live.
+    /// The number of overdue pairs whose other owner is live.
     pub overdue_live: usize,
-    /// The pair that was compared longest ago; none if this node shares nothing with anybody.
+    /// The least recently compared pair; `None` if this node shares no partition.
     pub oldest: Option<Unverified>,
     /// The pair compared longest ago among those whose other owner is live.
     pub oldest_live: Option<Unverified>,
@@ -113,7 +110,7 @@ impl SyncSchedule {
         })
     }
 
-    /// Compares every partition with every live co-owner, whatever was verified longest ago first.
+    /// Compares every partition with every other live owner, least recently compared first.
     pub(super) async fn sync_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let pause = self.core.options.sync_interval / STEPS;
@@ -130,7 +127,7 @@ impl SyncSchedule {
         }
     }
 
-    /// What is to be compared now, in order: the peer and the partitions.
+    /// Returns the comparisons that are due, as batches of partitions per peer, oldest first.
     fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
         let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
         let wanted = self.verified.state.lock().wanted.clone();
@@ -173,7 +170,7 @@ impl SyncSchedule {
         pulled.ended.is_none()
     }
 
-    /// All that a peer has of these partitions has been pulled.
+    /// Records that these partitions were fully pulled from `peer`.
     pub(super) fn note_verified(&self, peer: NodeId, partitions: &[Partition]) {
         self.verified.note(peer, partitions);
     }
@@ -198,7 +195,7 @@ impl SyncSchedule {
         .collect()
     }
 
-    /// How comparing gets on.
+    /// Returns the progress of anti-entropy.
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.core.options.sync_interval;
         let pairs = self.sync_pairs();
@@ -216,7 +213,7 @@ impl SyncSchedule {
             oldest: oldest(&mut pairs.iter()),
             oldest_live: oldest(&mut pairs.iter().filter(|pair| view.is_live(pair.peer))),
             running: state.running,
-            // A pair may have ended with a change of layout.
+            // Count only the requested pairs that still exist in the current layout.
             wanted: pairs
                 .iter()
                 .filter(|pair| state.wanted.contains(&(pair.partition, pair.peer)))
@@ -224,7 +221,8 @@ impl SyncSchedule {
         }
     }
 
-    /// Compares now, whenever it was done last: one partition or all, with one peer or all. Answers how many pairs that is.
+    /// Schedules an immediate comparison, optionally limited to one partition or peer. Returns the number of (partition, peer)
+    /// pairs scheduled.
     pub fn sync_now(&self, partition: Option<Partition>, peer: Option<NodeId>) -> usize {
         let mut pairs = self.sync_pairs();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));

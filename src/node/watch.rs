@@ -1,5 +1,4 @@
-//! Failure detection: the evidence that calls give about a peer, and what other nodes say about
-//! a silent one.
+//! Failure detection from the results of calls, and from indirect probes of silent peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +15,14 @@ use crate::cluster::{Detector, Doubt, Health, Opinion};
 use crate::env::{CallError, Env};
 use crate::peer::{ClusterRequest, Request, Response};
 
-/// How many others are asked about one that is silent.
+/// The number of peers that are asked about a silent member.
 const WITNESSES: usize = 3;
 
-/// Opinions, and the clock that they count in.
+/// The failure detector and its clock.
 pub(super) struct Watch {
     detector: Mutex<Detector>,
     started: Instant,
-    /// Notified when there is new evidence.
+    /// Notified when the ping loop should run early, for example after a failed call.
     wakeup: Notify,
     /// Notified when a ping arrives.
     pinged: Notify,
@@ -39,12 +38,12 @@ impl Watch {
         })
     }
 
-    /// Time since the node was made.
+    /// Returns the time since the node was created.
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// There is evidence against a peer: it is looked at now.
+    /// Marks a peer as suspect, and wakes the ping loop to check it.
     fn doubt(&self, peer: NodeId, doubt: Doubt) {
         if self.detector.lock().doubted(peer, self.now(), doubt) {
             self.wakeup.notify_one();
@@ -57,11 +56,11 @@ impl Watch {
 pub(super) struct Watched {
     pub env: Arc<dyn Env>,
     pub watch: Arc<Watch>,
-    /// How long a call may take before its silence says something.
+    /// How long a call may go unanswered before the peer becomes suspect.
     pub timeout: Duration,
 }
 
-/// A call that is waited for. One that is given up after a while says as much as one that failed.
+/// A pending call to a peer. Dropping it after the timeout counts as a failed call.
 struct Waiting {
     watch: Arc<Watch>,
     peer: NodeId,
@@ -74,7 +73,7 @@ impl Waiting {
     fn ended(mut self, answer: &Result<Response, CallError>) {
         self.answered = true;
         match answer {
-            // Pings may wait behind what is being moved: what arrives meanwhile is a sign of life as well.
+            // Pings may be queued behind bulk data, so a slow response also counts as evidence that the peer is live.
             Ok(_) if self.began.elapsed() >= timeouts::node::slow_response(self.timeout) => {
                 self.watch
                     .detector
@@ -157,14 +156,13 @@ impl Liveness {
         })
     }
 
-    /// Asks a few peers when they last heard from a silent member. Their answers only inform
-    /// operators.
+    /// Asks a few peers for their last contact with a silent member. The results only inform operators.
     pub(super) async fn probe_some(self: Arc<Self>, about: NodeId) {
         self.probe(about, u64::MAX, self.core.some_live(about, WITNESSES))
             .await;
     }
 
-    /// Whether a member answers a new call, in a life no later than `life`.
+    /// Whether a member responds to a new call, with an incarnation no later than `incarnation`.
     pub(super) async fn answers(&self, node: NodeId, incarnation: u64) -> bool {
         let call = self.core.env.call(
             node,
@@ -174,8 +172,7 @@ impl Liveness {
         matches!(answer, Ok(Ok(Response::LastContact(Some(_)))))
     }
 
-    /// Whether any live peer reaches a member, or the member reaches this node: in a life no later
-    /// than `life`.
+    /// Whether any live peer reaches a member, or the member reaches this node, with an incarnation no later than `incarnation`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
         if self.is_live(about)
@@ -206,7 +203,7 @@ impl Liveness {
         self.watch.pinged.notify_waiters();
     }
 
-    /// Asks `witnesses` when they last heard of a member; says whether one of them reaches it.
+    /// Asks `witnesses` for their last contact with a member. Returns whether any of them reaches it.
     async fn probe(&self, about: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
             let call = self.core.env.call(
@@ -231,7 +228,7 @@ impl Liveness {
         join_all(asked).await.into_iter().any(|reached| reached)
     }
 
-    /// What is believed of each other member, and why.
+    /// Returns the failure detector's assessment of each peer.
     pub fn opinions(&self) -> Vec<(NodeId, Opinion)> {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
@@ -242,7 +239,7 @@ impl Liveness {
             .collect()
     }
 
-    /// Whether all members that are live, as far as this node knows, take this node for live as well.
+    /// Whether every live peer also considers this node live.
     pub fn is_known_to_all(&self) -> bool {
         let view = self.core.coordinator.view.load();
         let detector = self.watch.detector.lock();
@@ -253,8 +250,8 @@ impl Liveness {
             .all(|id| !view.is_live(id) || detector.has_asked(id, now))
     }
 
-    /// A node that has just started and has not seen the others yet would take itself for the
-    /// coordinator of everything, and depose them all.
+    /// Whether the liveness of some peer is still unknown after startup. Acting before then, this node would claim every
+    /// partition and depose the real coordinators.
     pub(super) fn is_discovering_peers(&self) -> bool {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
@@ -275,12 +272,12 @@ impl Liveness {
         self.watch.detector.lock()
     }
 
-    /// Time since the node was made.
+    /// Returns the time since the node was created.
     pub(super) fn now(&self) -> Duration {
         self.watch.now()
     }
 
-    /// Records evidence against a peer.
+    /// Marks a peer as suspect.
     pub(super) fn doubt(&self, peer: NodeId, doubt: Doubt) {
         self.watch.doubt(peer, doubt);
     }
@@ -289,7 +286,7 @@ impl Liveness {
         self.detector().is_live(peer, self.now())
     }
 
-    /// Waits for new evidence, at most for `wait`.
+    /// Sleeps for `wait`, or until the failure detector needs an early ping.
     pub(super) async fn await_evidence(&self, wait: Duration) {
         let _ = timeout(wait, self.watch.wakeup.notified()).await;
     }

@@ -1,4 +1,4 @@
-//! What a client of another node waits for, as bytes.
+//! The message that registers a blocked client with the coordinator of its keys.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,17 +10,17 @@ use crate::base::kind::Kind;
 /// What a blocked client waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Awaited {
-    /// Its number among the clients that wait at its node.
+    /// The client's id among the blocked clients of its node.
     pub waiter: u64,
-    /// The database of the keys.
     pub db: Db,
-    /// Any of these keys.
+    /// The client waits for any of these keys.
     pub keys: Vec<Bytes>,
-    /// What a key must hold; none: it is told of whatever becomes of them.
+    /// The type that a key must have to wake the client; `None` wakes it on any change.
     pub kind: Option<Kind>,
-    /// It has a place already, and used its turn.
+    /// Whether the client is already queued, and waits again after being woken.
     pub again: bool,
-    /// Equal for clients of which either each finds something or none. A node of 0.2.0 cannot read it.
+    /// A hash of the wait condition: clients with equal hashes either all find data or all find none. Version 0.2.0 cannot decode
+    /// it.
     pub question: Option<u128>,
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_awaited_arrives_as_it_was_sent() {
+    fn blocked_client_registration_round_trips() {
         for kind in [None, Some(Kind::List)] {
             let awaited = Awaited {
                 waiter: 7,

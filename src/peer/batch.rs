@@ -9,7 +9,8 @@ use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::Term;
 use crate::cluster::FEATURES;
 
-/// Encoded [`Request::Apply`]s, each behind its length. They are numbered from 0.
+/// A sequence of encoded [`DeltaRequest::Apply`](super::DeltaRequest::Apply) requests, each prefixed with its length and indexed
+/// from 0.
 #[derive(Debug, Clone)]
 pub struct ChangeBatch(pub(super) Bytes);
 
@@ -20,17 +21,17 @@ pub struct BatchWriter {
     count: u32,
 }
 
-/// The answer to a batch: all of its first `count` changes are stored, but for the exceptions.
+/// The response to a batch: the first `count` changes are stored, except as listed in `exceptions`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
     /// How many changes were read.
     pub count: u32,
-    /// By ascending number.
+    /// Sorted by the index of the change in the batch.
     pub exceptions: Vec<(u32, Exception)>,
 }
 
 messages! {
-    /// What became of a change that is not simply stored.
+    /// The result of a batched change, if it is not a plain acknowledgement.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum Exception: "exception" {
         /// See [`Response::Deposed`].
@@ -39,15 +40,15 @@ messages! {
         2 => Conflict,
         /// See [`Response::NonVoting`].
         3 => NonVoting,
-        /// It was not applied.
+        /// The change was not applied.
         4 => Refused,
-        /// It has to wait, and the others do not: ask [`Request::Delayed`] with this number.
+        /// The change is still waiting. [`DeltaRequest::Delayed`](super::DeltaRequest::Delayed) with this id returns its result.
         5 => Delayed(number: u64),
     }
 }
 
 impl BatchWriter {
-    /// Appends a change, and answers its number.
+    /// Appends a change, and returns its index in the batch.
     pub fn push(&mut self, change: &Request) -> u32 {
         let out = &mut self.encoded;
         if out.is_empty() {
@@ -62,19 +63,18 @@ impl BatchWriter {
         self.count - 1
     }
 
-    /// The bytes so far.
+    /// Returns the encoded size of the batch.
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// The batch.
     pub fn finish(self) -> ChangeBatch {
         ChangeBatch(self.encoded.freeze())
     }
 }
 
 impl ChangeBatch {
-    /// Its changes, up to the first that cannot be read.
+    /// Decodes the changes in order, and stops at the first invalid one.
     pub fn changes(&self) -> impl Iterator<Item = Request> + use<> {
         let mut rest = self.0.clone();
         std::iter::from_fn(move || {
@@ -88,7 +88,7 @@ impl ChangeBatch {
 }
 
 impl Acknowledgement {
-    /// The exception of a change; none if it is stored.
+    /// Returns the exception for the change at this index, or `None` for a plain acknowledgement.
     pub fn exception(&self, number: u32) -> Option<Exception> {
         if number >= self.count {
             return Some(Exception::Refused);
@@ -108,7 +108,7 @@ impl Codec for Acknowledgement {
 
     fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
         let (count, exceptions): (u32, Vec<(u32, Exception)>) = Codec::read(reader)?;
-        // One that a search misses would count as stored.
+        // Binary search could miss an unsorted exception, and its change would count as stored.
         if !exceptions.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("order of exceptions"));
         }
@@ -117,7 +117,7 @@ impl Codec for Acknowledgement {
 }
 
 impl Exception {
-    /// The exception that stands for the answer to a change; none for a plain acknowledgement.
+    /// Converts the response to a change into an exception, or `None` for a plain acknowledgement.
     pub fn of(response: &Response) -> Option<Exception> {
         match response {
             Response::Done => None,
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_is_cut_anywhere_gives_its_whole_changes_in_order() {
+    fn truncated_batch_yields_its_complete_changes_in_order() {
         let whole = batch(3);
         let each = whole.0.len() / 3;
         for len in 0..=whole.0.len() {
@@ -169,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_deltas_is_read_from_a_batch() {
+    fn batch_nested_in_a_batch_is_not_decoded() {
         let mut writer = BatchWriter::default();
         writer.push(&Request::Delta(DeltaRequest::Changes(batch(1))));
         assert_eq!(writer.finish().changes().count(), 0);
     }
 
     #[test]
-    fn only_what_was_read_and_is_no_exception_counts_as_stored() {
+    fn acknowledgement_covers_only_counted_changes_without_exceptions() {
         let term = Term::NONE.next(NodeId(7));
         let named = [
             Exception::Deposed(term),

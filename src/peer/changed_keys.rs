@@ -1,4 +1,4 @@
-//! The names of changed keys, on their way from a coordinator to the nodes whose clients cache.
+//! Invalidations for client-side caching: the changed keys that a coordinator sends to other nodes.
 
 use bytes::{BufMut, Bytes};
 
@@ -9,9 +9,8 @@ use crate::commands::core::caching::WriterId;
 /// Keys that have changed together, in any database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedKeys {
-    /// Their names.
     pub keys: Vec<Bytes>,
-    /// The client that changed them, if it marks its writes.
+    /// The client that changed the keys, if its writes carry an id.
     pub writer: Option<WriterId>,
 }
 
@@ -20,7 +19,7 @@ pub struct ChangedKeys {
 pub struct KeyLogPage {
     /// The digest of the live nodes and coordinators that the node sees.
     pub routing: u64,
-    /// What follows the position that was asked for. `None` if any key may have changed.
+    /// The log entries after the requested position. `None` if any key may have changed.
     pub changes: Option<Vec<ChangedKeys>>,
     /// The position to ask for next.
     pub next: u64,

@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::wire::Wire;
 
-/// A message, or one of its fields.
+/// The wire encoding of a message or of one of its fields.
 pub(super) trait Codec: Sized {
     fn put(&self, out: &mut BytesMut);
 

@@ -1,4 +1,5 @@
-//! What a node that exports the cluster asks of the coordinators. Each keeps a feed for it, under a number.
+//! Requests from an exporting node to the coordinators. Each coordinator keeps a feed: its share of the snapshot and of later
+//! changes.
 
 use bytes::BufMut;
 
@@ -7,38 +8,36 @@ use crate::base::codec::DecodeError;
 use crate::base::id::Partition;
 use crate::rdb::write::RdbVersion;
 
-/// What a feed is to deliver.
+/// The data that an export requests from one coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedPlan {
-    /// Of which partitions.
     pub partitions: Vec<Partition>,
-    /// In which version of RDB; none for the oldest that holds each value.
+    /// The RDB version; `None` selects the oldest version that can represent each value.
     pub version: Option<RdbVersion>,
-    /// Whether the keys that are there.
+    /// Whether to send a snapshot of the existing keys.
     pub snapshot: bool,
-    /// Whether the changes after that.
+    /// Whether to send the changes made after the snapshot.
     pub changes: bool,
 }
 
 messages! {
-    /// The steps of a feed, in their order.
+    /// The operations on an export feed, in the order of their use.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub enum FeedStep: "step of a feed" {
-        /// Catch up with the other owners, and make the feed.
+        /// Catches up with the other owners, and creates the feed.
         0 => Open(plan: FeedPlan),
-        /// Hold back new writes.
+        /// Pauses new writes.
         1 => Hold,
-        /// Take the snapshot.
+        /// Takes the snapshot.
         2 => Cut,
-        /// Let writes go on. Refused if they already have.
+        /// Resumes writes. Fails if the pause has already timed out.
         3 => Release,
-        /// Measure more of the snapshot, and answer its summary at the end.
+        /// Measures the next chunk of the snapshot, and returns the summary after the last chunk.
         4 => Measure,
-        /// Send more of the snapshot or, after it, of a round of changes.
+        /// Returns the next chunk of the snapshot or, after the snapshot, of the changes.
         5 => Read,
-        /// The feed is still wanted.
+        /// Resets the feed's idle timeout.
         6 => Keep,
-        /// It is wanted no more.
         7 => Close,
     }
 }

@@ -1,21 +1,21 @@
-//! How full a node is, as it tells the nodes that evict for it or hold back writes.
+//! A node's report of its data size and limits, which peers use to evict keys and throttle writes.
 
 use crate::base::wire::wire;
 
-/// The answer to [`Request::Fill`](super::Request::Fill). Sizes are in bytes.
+/// The response to [`ClusterRequest::Fill`](super::ClusterRequest::Fill). Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FillReport {
-    /// The data of the regions that I own.
+    /// The size of the regions that the reporting node owns.
     pub data: u64,
-    /// The part of it that you coordinate.
+    /// The part of `data` that the requester coordinates.
     pub yours: u64,
-    /// My `max-data`.
+    /// The reporting node's `max-data` setting.
     pub max_data: Option<u64>,
-    /// The data that fits on my disk, once that is nearly full.
+    /// How much data fits on the disk; `None` until the disk is nearly full.
     pub disk_bound: Option<u64>,
-    /// How much clients may write before my disk refuses writes; `None` if waiting for eviction would not help.
+    /// How much clients may write before the disk is too full for writes; `None` if waiting for eviction would not help.
     pub disk_space: Option<u64>,
-    /// A node is above its bound, and I have no key to evict for it.
+    /// Whether the reporting node has no key that it could evict for a node above its limit.
     pub is_exhausted: bool,
 }
 

@@ -31,7 +31,7 @@ pub fn put_frame(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut))
     out[start + 4..start + 8].copy_from_slice(&checked.to_be_bytes());
 }
 
-/// Takes a frame off the front of what has arrived; none if it is not whole yet.
+/// Removes and returns the first frame in `buffer`, or `None` if the frame is incomplete.
 ///
 /// # Errors
 /// A length over the limit or a wrong checksum: the link is to be closed, since nothing after it can be trusted.
@@ -45,7 +45,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, DecodeError> {
         return Err(DecodeError::Invalid("frame length"));
     }
     if buffer.len() < HEADER + len {
-        // What is there grows only as bytes arrive, whatever the length says.
+        // Grow the buffer only as bytes arrive, since the declared length is untrusted.
         buffer.reserve((HEADER + len - buffer.len()).min(1 << 20));
         return Ok(None);
     }
@@ -66,7 +66,7 @@ mod tests {
 
     proptest! {
             #[test]
-            fn frames_come_out_as_they_went_in_however_they_arrive(bodies: Vec<Vec<u8>>, cut in 1usize..40) {
+            fn frames_round_trip_with_any_read_size(bodies: Vec<Vec<u8>>, cut in 1usize..40) {
                 let mut wire = BytesMut::new();
                 for (id, body) in bodies.iter().enumerate() {
                     put_frame(&mut wire, id as u64, |out| out.put_slice(body));
@@ -84,7 +84,7 @@ mod tests {
             }
 
             #[test]
-            fn a_flipped_bit_is_noticed(body: Vec<u8>, at: usize, bit in 0u8..8) {
+            fn frame_with_a_flipped_bit_is_never_accepted(body: Vec<u8>, at: usize, bit in 0u8..8) {
                 let mut wire = BytesMut::new();
                 put_frame(&mut wire, 7, |out| out.put_slice(&body));
                 let at = at % wire.len();

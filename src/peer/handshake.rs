@@ -1,21 +1,21 @@
-//! How two nodes come to trust a link: versions, names and cluster ids agree, and both prove that they know the cluster's
-//! secret, over fresh nonces and what was said.
+//! The handshake that authenticates a link. Versions, cluster names and cluster ids must agree, and both nodes prove knowledge of
+//! the cluster secret with a MAC over fresh nonces and the hello.
 //!
 //! ```text
 //! dialler                          acceptor
-//!   Hello(version, who, nonce) ──▶
-//!         ◀── Challenge(nonce, proof) or Refused(why)
+//!   Hello(version, member, nonce) ──▶
+//!         ◀── Challenge(nonce, proof) or Refused(reason)
 //!   Proof ──▶
-//!         ◀── Welcome(who, membership, former life), NoCluster(who), Refused(why) or Dismissed(why)
+//!         ◀── Welcome(id, membership, former incarnation), NoCluster(id), Refused(reason) or Dismissed(reason)
 //! ```
-//! The acceptor proves its `cluster-secret`; the dialler answers with that one, which may be its alternate. Over TLS the
-//! proofs cover the session too, so that the holder of some other certificate cannot pass them on between two nodes.
+//! The acceptor proves its `cluster-secret`. The dialler responds with the same secret, which may be its alternate. Over TLS the
+//! proofs also cover the session, so that the holder of another certificate cannot relay them between two nodes.
 //!
-//! By rule 15 (identity) the dialler uses a link only if the acceptor is the member that it meant. A node of 0.2.0 does
-//! neither part. As an acceptor it is asked for its description; as a dialler it is refused unless it asks for the
-//! acceptor's name.
+//! By rule 15 (identity) the dialler uses a link only if the acceptor is the intended member. A node of version 0.2.0 neither
+//! sends nor checks that id. As an acceptor it is identified by its status report; as a dialler it is refused unless it names the
+//! acceptor.
 //!
-//! Without a secret the proofs are over an empty one: that is for loopback, where the configuration allows it.
+//! If no secret is configured, which is allowed on loopback, the proofs use an empty secret.
 //!
 //! Proofs cover the bytes as sent, not as parsed, so that a later version can append fields which an earlier one skips.
 
@@ -29,87 +29,81 @@ use crate::commands::acl::UserRecord;
 use crate::resp::Reply;
 use crate::resp::parts::{field, items, text};
 
-/// Raised when nodes can no longer talk to those of the version before the last: to their neighbours they can, both ways, as
-/// far as both have the same features.
+/// The peer protocol version. Nodes whose versions differ by at most one interoperate, using the features that both have. Raise
+/// it when compatibility with the version before the previous one ends.
 pub const VERSION: u16 = 2;
 
 const MAGIC: u32 = 0x5244_594e; // "RDYN"
 
-/// Bytes of a nonce.
 pub const NONCE_BYTES: usize = 16;
 
 /// A proof of knowing the secret.
 pub type Proof = [u8; 32];
 
-/// What a handshake consists of.
+/// A message of the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HandshakeStep {
     /// The dialler introduces itself.
     Hello(Hello),
-    /// The acceptor's proof, and what the dialler's is to be over.
+    /// The acceptor's proof, and the nonce that the dialler's proof must cover.
     Challenge {
-        /// Fresh.
         nonce: [u8; NONCE_BYTES],
-        /// Over both nonces and the hello.
+        /// A MAC over both nonces and the hello.
         proof: Proof,
     },
     /// The dialler's proof.
     Proof(Proof),
-    /// One of the users, for a node that joins. All come before the welcome.
+    /// An ACL user, sent to a joining node. All users precede `Welcome`.
     User(UserRecord),
-    /// The link is trusted.
+    /// The handshake has succeeded.
     Welcome {
-        /// The acceptor; none unless both sides have [`IDENTITY`].
+        /// The acceptor's id; `None` unless both sides support [`IDENTITY`].
         sender: Option<NodeId>,
-        /// These are the members.
         membership: Membership,
-        /// Under which incarnation the dialler was known before. If it is not among them, that is
-        /// the incarnation of the member of its name, which is away and whose place it is to take.
+        /// The dialler's previously known incarnation. For a dialler that is not a member, the incarnation of the unreachable
+        /// member of the same name that it replaces.
         former: Option<u64>,
     },
     /// The acceptor, which has this id, belongs to no cluster and waits to join or found one.
     NoCluster(NodeId),
-    /// The dialler is no member any more, and why.
+    /// The dialler's membership has ended for this reason.
     Dismissed(String),
-    /// It is not, and why.
+    /// The link is refused for this reason.
     Refused(Objection),
 }
 
-/// How a dialler introduces itself.
+/// The first message of the handshake, sent by the dialler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// Its protocol version.
+    /// The dialler's protocol version.
     pub version: u16,
-    /// What its cluster is called.
     pub cluster_name: String,
-    /// Which cluster it belongs to; none if it wants to join one.
+    /// The dialler's cluster; `None` if it wants to join one.
     pub cluster: Option<ClusterId>,
-    /// Itself.
+    /// The dialler's own member record.
     pub member: Member,
-    /// The name of the member that it expects here; empty if it does not know, or does not say.
+    /// The name of the member that the dialler expects at this address; empty if unspecified.
     pub seeks: String,
-    /// Fresh.
     pub nonce: [u8; NONCE_BYTES],
 }
 
-/// The key that proofs are made with.
+/// The MAC key for handshake proofs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LinkSecret(blake3::Hash);
 
 impl LinkSecret {
-    /// Derives it from the configured secret, which may be empty.
+    /// Derives the key from the configured secret, which may be empty.
     pub fn derive(secret: &[u8]) -> Self {
         LinkSecret(blake3::derive_key("redynamo 2026-11 link secret", secret).into())
     }
 
-    /// The proof of one side over what was said: the hello as it was sent, since a later program may say more in it than this
-    /// one understands.
+    /// Computes one side's proof over the nonce and the raw bytes of the hello, which may include fields of a later version.
     pub fn proof(&self, side: Prover, hello: &[u8], nonce: &[u8; NONCE_BYTES]) -> Proof {
         let said = [&[side as u8][..], nonce, hello].concat();
         *blake3::keyed_hash(self.0.as_bytes(), &said).as_bytes()
     }
 
-    /// Whether a proof is right; takes as long whatever is wrong with it.
+    /// Verifies a proof in constant time.
     pub fn accepts(
         &self,
         proof: &Proof,
@@ -121,7 +115,7 @@ impl LinkSecret {
     }
 }
 
-/// Whose proof it is: so that none can be played back at its maker.
+/// The side that makes a proof. It is part of the MAC, so that a proof cannot be reflected to its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Prover {
@@ -132,7 +126,7 @@ pub enum Prover {
 }
 
 impl HandshakeStep {
-    /// Appends the step.
+    /// Encodes the message into `out`.
     pub fn put(&self, out: &mut BytesMut) {
         match self {
             HandshakeStep::Hello(hello) => {
@@ -239,7 +233,7 @@ impl HandshakeStep {
 }
 
 impl Hello {
-    /// Why an acceptor of this version, name and cluster turns the dialler away, if it does.
+    /// Returns the reason to refuse the dialler, if its version, cluster name or cluster id is incompatible.
     pub fn objection(&self, cluster_name: &str, cluster: Option<ClusterId>) -> Option<Objection> {
         if self.version.abs_diff(VERSION) > 1 {
             return Some(Objection::Version(self.version));
@@ -261,13 +255,13 @@ impl Hello {
         }
     }
 
-    /// Whether the dialler checks by itself who has answered.
+    /// Whether the dialler verifies the acceptor's id itself.
     pub fn checks_identity(&self) -> bool {
         self.member.features & IDENTITY != 0
     }
 
-    /// Whether a dialler of 0.2.0 may mean another member than the acceptor `me`. It gives only a name, and two members can
-    /// have one: a default name moves with the port.
+    /// Whether a dialler of version 0.2.0 may have intended a member other than `me`. It sends only a name, and two members can
+    /// share a name, since the default name depends on the port.
     pub fn is_misdirected(&self, membership: &Membership, me: NodeId) -> bool {
         let meant = membership
             .present()
@@ -275,7 +269,8 @@ impl Hello {
         !self.checks_identity() && !self.seeks.is_empty() && !meant.map(|it| it.id).eq([me])
     }
 
-    /// Whether a member of another cluster, of the same name, expects the node called `name` here.
+    /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
+    /// address.
     pub fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
         self.cluster.is_some_and(|theirs| theirs != cluster)
             && self.cluster_name == cluster_name
@@ -299,7 +294,8 @@ pub fn check_sender(
     ))
 }
 
-/// The id in the answer of a node of 0.2.0 to [`super::Request::Describe`], whose last part is its `DYNAMO.NODES`.
+/// Extracts the node id from a 0.2.0 response to [`super::ClusterRequest::Describe`], which ends with the output of
+/// `DYNAMO.NODES`.
 pub fn sender_of_description(description: &Reply) -> Option<NodeId> {
     let members = items(items(description).last()?);
     let itself = members
@@ -310,7 +306,7 @@ pub fn sender_of_description(description: &Reply) -> Option<NodeId> {
         .map(NodeId)
 }
 
-/// Why the dialler `me` rejects a welcome with these members, if it does: the acceptor is too old.
+/// Returns an objection if the membership in a `Welcome` shows that the acceptor's version is too old.
 ///
 /// An old node does not name itself. It is the `expected` member, or else any of the others, and the records of members
 /// that are down may be outdated. So without an expected member, it is rejected only if all others are too old.
@@ -384,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_survive_their_encoding() {
+    fn handshake_messages_round_trip() {
         for step in [
             HandshakeStep::Hello(hello()),
             HandshakeStep::Hello(Hello {
@@ -417,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_one_side_one_nonce_one_hello_and_one_secret() {
+    fn proof_is_rejected_if_side_nonce_hello_or_secret_differs() {
         let ours = LinkSecret::derive(b"s");
         let theirs = LinkSecret::derive(b"t");
         let proof = ours.proof(Prover::Dialler, b"hello", &[1; 16]);
@@ -429,14 +425,14 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_told_why() {
+    fn hello_with_another_cluster_name_or_id_is_refused() {
         assert_eq!(hello().objection("c", Some(ClusterId(9))), None);
         assert!(hello().objection("d", Some(ClusterId(9))).is_some());
         assert!(hello().objection("c", Some(ClusterId(8))).is_some());
     }
 
     #[test]
-    fn a_welcome_is_rejected_only_if_its_sender_must_be_too_old() {
+    fn welcome_is_rejected_only_if_every_possible_sender_runs_an_unsupported_version() {
         let [me, old, new] = [7, 8, 9].map(NodeId);
         let member = |id, features| Member {
             id,
@@ -454,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_another_cluster_claims_whom_it_expects() {
+    fn hello_from_another_cluster_id_claims_a_node_only_if_both_names_match() {
         assert!(hello().claims("c", ClusterId(8), "b"));
         assert!(
             !hello().claims("c", ClusterId(9), "b"),
@@ -464,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbouring_versions_understand_each_other_and_others_do_not() {
+    fn hello_is_refused_if_protocol_versions_differ_by_more_than_one() {
         let objects = |version| {
             Hello { version, ..hello() }
                 .objection("c", Some(ClusterId(9)))

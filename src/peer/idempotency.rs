@@ -2,12 +2,11 @@
 
 use super::codec::codec;
 
-/// A write that is to be done once.
+/// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyId {
-    /// By which it is known again.
     pub number: u64,
-    /// The write was sent before, to a coordinator that fell silent.
+    /// Whether the write is being resent after a coordinator failed to respond.
     pub again: bool,
 }
 
@@ -32,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idempotent_write_and_its_reply_arrive_as_they_were_sent() {
+    fn idempotency_id_and_recorded_reply_round_trip() {
         let idempotency_id = Some(IdempotencyId {
             number: 7,
             again: true,

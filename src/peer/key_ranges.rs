@@ -1,6 +1,6 @@
-//! Questions about key ranges, and their answers, as bytes.
+//! The encoding of key range comparisons and their results.
 //!
-//! Names of rows that follow each other begin alike: of each only that is written which is not in the one before.
+//! Row keys are prefix-compressed: each stores only the suffix that differs from the previous key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -48,7 +48,7 @@ pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
     })
 }
 
-/// Writes how much of a name is as in `last`, and the rest.
+/// Encodes `name` as the length of the prefix shared with `last`, followed by the remaining bytes.
 fn put_name(out: &mut BytesMut, last: &[u8], name: &[u8]) {
     let same = last
         .iter()
@@ -151,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_ranges_arrive_as_they_were_sent(key_ranges in prop::collection::vec(described(), 0..6)) {
+        fn key_ranges_round_trip(key_ranges in prop::collection::vec(described(), 0..6)) {
             let mut wire = BytesMut::new();
             put_described(&mut wire, &key_ranges);
             let mut reader = Reader::new(wire.freeze());
@@ -160,14 +160,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_key_ranges_or_not(raw: Vec<u8>) {
+        fn decoding_arbitrary_bytes_as_key_ranges_does_not_panic(raw: Vec<u8>) {
             let _ = read_described(&mut Reader::new(raw.clone().into()));
             let _ = read_found(&mut Reader::new(raw.into()));
         }
     }
 
     #[test]
-    fn a_name_that_follows_another_takes_a_few_bytes() {
+    fn consecutive_row_keys_are_prefix_compressed() {
         let names: Vec<Bytes> = (0..3u8)
             .map(|last| [&[7; 200][..], &[last]].concat().into())
             .collect();

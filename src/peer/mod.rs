@@ -1,10 +1,9 @@
-//! What nodes say to each other: about a dozen messages, none named after a Redis command, and the frames that carry
-//! them. Numbers are explicit and only ever appended.
+//! The messages between nodes, and the frames that carry them. Message numbers are explicit and never reused.
 //!
-//! Deliberately absent: sockets (runtime), and what a node does about a message (node).
+//! Sockets belong to `runtime`, and the message handlers to `node`.
 //!
-//! A link writes each request for the features that both ends have. `tests/frozen` keeps the frames of each version,
-//! and `tests/cluster/upgrade.rs` plays both neighbouring versions.
+//! A link encodes each request for the features that both ends have. `tests/frozen` keeps the frames of each version, and
+//! `tests/cluster/upgrade.rs` tests against both neighbouring versions.
 
 mod awaited;
 mod batch;

@@ -1,4 +1,4 @@
-//! Messages to subscribers and questions about them, as bytes.
+//! The encoding of published messages and of subscription queries.
 
 use super::codec::codec;
 use crate::commands::node::pubsub::{Listening, News};
@@ -19,7 +19,7 @@ mod tests {
     use crate::peer::codec::Codec;
 
     #[test]
-    fn news_and_questions_arrive_as_they_were_sent() {
+    fn published_messages_and_subscription_queries_round_trip() {
         let news = News {
             shard: true,
             channel: "c".into(),

@@ -1,6 +1,6 @@
-//! Why a node turns a dialler away during the handshake.
+//! The reasons for refusing a link during the handshake.
 //!
-//! An objection travels as its text. The dialler acts on one of them, and shows the others to the operator.
+//! An objection is sent as text. The dialler acts on [`Objection::OtherCluster`], and shows the others to the operator.
 
 use super::handshake::VERSION;
 use crate::base::id::NodeId;
@@ -22,7 +22,7 @@ pub enum Objection {
     TooOld(String),
     #[error("this is cluster '{ours}', not '{theirs}'")]
     ClusterName { ours: String, theirs: String },
-    /// The two belong to different clusters of one name. Holds both ids, in words.
+    /// The nodes belong to different clusters with the same name. The text contains both cluster ids.
     #[error("{}", OTHER_CLUSTER.with(.0))]
     OtherCluster(String),
     #[error("the two sides do not have the same 'cluster-secret', or one has none")]
@@ -45,7 +45,7 @@ pub enum Objection {
 }
 
 impl Objection {
-    /// Reads an acceptor's text.
+    /// Parses the text that an acceptor sent.
     pub(super) fn of_text(text: String) -> Objection {
         match OTHER_CLUSTER.detail_of(&text) {
             Some(ids) => Objection::OtherCluster(ids.to_owned()),
@@ -58,9 +58,9 @@ impl Objection {
 mod tests {
     use super::*;
 
-    /// A node of 0.2.0 that founded a cluster of its own joins the other one only if it finds these last words.
+    /// A node of version 0.2.0 that founded its own cluster joins the other cluster only if the text ends in "another cluster".
     #[test]
-    fn the_released_text_of_another_cluster_is_written_and_read() {
+    fn cluster_id_mismatch_keeps_its_released_wire_text() {
         let released = "cluster id 01 is not 02: another cluster";
         let objection = Objection::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);

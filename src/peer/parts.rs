@@ -1,4 +1,4 @@
-//! What several messages are made of, as bytes.
+//! The encodings of field types that several messages share.
 
 use std::collections::BTreeSet;
 
@@ -81,7 +81,7 @@ const STRICT_KNOWN: u8 = 1;
 const STRICT: u8 = 2;
 const REPORT: u8 = 4;
 const TRACE: u8 = 8;
-/// The number of zones begins at this bit.
+/// The bit offset of the zone count in a quorum's flags.
 const ZONES: u32 = 4;
 
 fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
@@ -100,7 +100,8 @@ fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES);
 }
 
-/// No quorum is encoded like this. It is sent only while all members have [`TRACKING`](crate::cluster::TRACKING).
+/// Marks that a writer id precedes the quorum; no valid quorum has this encoding. Sent only while all members support
+/// [`TRACKING`](crate::cluster::TRACKING).
 const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
 
 fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {

@@ -1,4 +1,4 @@
-//! A read's question about a row, and its answer.
+//! The comparison of one row in a quorum read.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -11,19 +11,18 @@ use crate::causality::cell::RowAnswer;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::peer::SyncRequest;
 
-/// A [`Request::Row`] as one of several.
+/// One entry of a [`SyncRequest::Rows`] batch.
 #[derive(Debug, Clone)]
 pub struct RowQuestion {
-    /// Where.
     pub region: Region,
     /// Encoded row key.
     pub row: Bytes,
-    /// The asker's dots.
+    /// The dots of the requester's live versions of the row.
     pub dots: Vec<Dot>,
 }
 
 impl RowQuestion {
-    /// The request that asks it alone.
+    /// Converts this entry into a request for a single row.
     pub fn alone(self) -> Request {
         let RowQuestion { region, row, dots } = self;
         Request::Sync(SyncRequest::Row { region, row, dots })

@@ -1,12 +1,12 @@
 //! Why a node refuses a peer's request.
 //!
-//! A refusal travels as its text, which is all that nodes of 0.2.0 read. The texts below write it and read it back.
+//! A refusal is sent as text, the only form that version 0.2.0 reads. The texts below are therefore part of the wire format.
 
 use std::fmt::Display;
 
 use crate::base::id::{Db, Partition, Region};
 
-/// Why a request was not done.
+/// Why a peer's request was not executed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum PeerRefusal {
@@ -48,7 +48,7 @@ pub enum PeerRefusal {
     NoSuchRegion(Region),
     #[error("this node does not own {0}")]
     NotOwner(Region),
-    /// The work itself failed, or a node of another version refused. The text is for people only.
+    /// The operation failed, or another version sent an unknown refusal. The text is for display only.
     #[error("{0}")]
     Failed(String),
 }
@@ -74,12 +74,12 @@ impl PeerRefusal {
         PeerRefusal::BadLoan,
     ];
 
-    /// The refusal of work that ended in `error`.
+    /// Wraps the error of a failed operation.
     pub fn failed(error: impl Display) -> PeerRefusal {
         PeerRefusal::Failed(error.to_string())
     }
 
-    /// The refusal that has this text.
+    /// Parses a refusal from its text.
     pub(super) fn of_text(text: String) -> PeerRefusal {
         let regions = text.split(' ').filter_map(region_of);
         let regional =
@@ -92,7 +92,7 @@ impl PeerRefusal {
     }
 }
 
-/// Reads a region as it is displayed.
+/// Parses a region of the form `db3/p17`.
 fn region_of(word: &str) -> Option<Region> {
     let (db, partition) = word.strip_prefix("db")?.split_once("/p")?;
     Some(Region {
@@ -109,7 +109,7 @@ mod tests {
     use crate::peer::Response;
 
     #[test]
-    fn the_released_frames_are_written_and_read() {
+    fn refusals_keep_their_released_wire_encoding() {
         let region = Region {
             db: Db(3),
             partition: Partition(17),

@@ -25,135 +25,131 @@ use crate::storage::backup::catalog::CatalogEntry;
 /// Read leases that an owner has given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leased {
-    /// How long they last from when they were given.
+    /// The duration of the leases, measured from the grant.
     pub ms: u64,
-    /// What they are on.
     pub partitions: Vec<Partition>,
 }
 
 codec!(struct Leased { ms, partitions });
 
 messages! {
-    /// What is answered.
+    /// The response to a peer request.
     #[derive(Debug, Clone)]
     pub enum Response: "response" {
-        /// Done, and stored.
+        /// The request was executed, and its changes are stored.
         4 => Done,
-        /// Not done, and why.
+        /// The request was not executed.
         5 => Refused(why: PeerRefusal),
-        /// Done, and stored, by a node that counts in no quorum for now; or not answered for that reason.
+        /// The response must not count towards a quorum. A write was still stored; a read returns no data.
         14 => NonVoting,
-        /// A number.
         11 => Number(number: u64),
-        /// The answer to a ping: the same about me.
+        /// The response to a ping, with the responder's membership digest and health.
         1 => Pong {
             /// Digest of the membership.
             digest: Digest,
             health: Health,
-            /// Its wall time, in milliseconds.
+            /// The responder's wall-clock time.
             now_ms: u64,
-            /// What it sees.
+            /// The responder's uptime, and the members that it considers unavailable.
             outlook: Outlook,
-            /// The read leases that it gives, if it was asked for any.
+            /// The read leases granted, if any were requested.
             leased: Option<Leased> as Trailing,
         },
-        /// The members that I know now.
+        /// The responder's membership after the merge.
         2 => Members(members: Membership),
-        /// How many milliseconds ago the node answered; none if it never did.
+        /// The milliseconds since the probed node last responded; `None` if there is no contact.
         18 => LastContact(ago_ms: Option<u64>),
-        /// How full I am.
+        /// The responder's data size and limits.
         69 => Fill(report: FillReport),
         /// The result of a command, for a peer that reads [outcomes](crate::cluster::OUTCOMES).
         31 => Finished {
-            /// Whether the command was done.
             outcome: CommandOutcome,
-            /// For WAIT.
+            /// The write that a later `WAIT` waits for.
             wrote: Option<(Region, Dot)>,
-            /// As the client is to see it.
             reply: Reply,
         },
-        /// The result of a command for any other peer, or an answer that has the form of a reply.
+        /// The result of a command for a peer that cannot decode `Finished`, or any other result in RESP form.
         3 => Reply {
-            /// For WAIT.
+            /// The write that a later `WAIT` waits for.
             wrote: Option<(Region, Dot)>,
-            /// As the client is to see it.
             reply: Reply,
         },
-        /// The reply is long: it is kept, and its elements are to be asked for by this number.
+        /// A reply too long for one message. The requester fetches its elements in parts, using `number`.
         19 => Long {
-            /// What they make up.
+            /// The RESP type of the whole reply.
             shape: ReplyShape,
             number: u64,
         },
-        /// Several long replies, each under its name: name, what its elements make up, and its number.
+        /// Several long replies to fetch in parts, each as its name, RESP type and id.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
-        /// The regions are cleared; these are the [dots](Delta::dot_of_clear) of the clears.
+        /// The regions are cleared. Holds the [dot](crate::model::Delta::dot_of_clear) of each deletion.
         32 => Cleared(dots: Vec<(Region, Dot)>),
-        /// Keys with their tokens, and the token to go on from.
+        /// One page of a key scan.
         12 => Keys {
-            /// Token and key.
+            /// Each key, preceded by its token.
             keys: Vec<(u64, Bytes)>,
-            /// Where to go on, if there may be more.
+            /// The token at which the scan continues, if more keys may follow.
             next: Option<u64>,
         },
-        /// Sums of tallies.
+        /// The total key counts of the requested regions.
         13 => Tally(tally: Tally),
-        /// What became of a batch of changes.
+        /// The result of a batch of changes.
         29 => UpTo(acknowledgement: Acknowledgement),
-        /// Done, and stored, but a later term is known.
+        /// The delta is stored, but the responder knows this later term.
         15 => Deposed(term: Term),
-        /// Done, and stored, but the row has live versions that the delta did not see.
+        /// The delta is stored, but the row has live versions that the writer did not see.
         16 => Conflict,
         /// The latest terms known of these partitions.
         17 => Terms(terms: Vec<(Partition, Term)>),
-        /// The answer about a row.
+        /// The differences between the responder's and the requester's versions of a row.
         6 => Row(answer: RowAnswer),
-        /// An answer for each question. None where that would be large or late: ask it alone.
+        /// One result per requested row. `None` if the result is large or would have to wait; that row must be requested
+        /// separately.
         30 => Rows(answers: Vec<Option<RowAnswer>>),
-        /// What is held of some partitions.
+        /// The Merkle roots of the requested partitions.
         7 => Roots {
-            /// This node counts in quorums: it holds all that it ever acknowledged.
+            /// Whether the responder counts in quorums, that is, holds every write that it has acknowledged.
             votes: bool,
-            /// Regions with root and clock hash.
+            /// Each region with its Merkle root and clock hash.
             regions: Vec<(Region, u128, u64)>,
         },
-        /// A region's state.
+        /// A region's clock and other metadata at the start of a sync.
         8 => Snapshot(snapshot: Snapshot),
         /// Leaf hashes, in the order of the branches asked for.
         9 => Leaves(hashes: Vec<u128>),
-        /// What lives of some versions.
+        /// Those of the requested versions that are live on the responder.
         24 => Held(versions: HeldVersions),
         /// Elements of a long reply.
         20 => Part {
-            /// How many were left, these included.
+            /// The number of remaining elements, including those in this part.
             left: u64,
-            /// One after the other, encoded.
+            /// The encoded elements, concatenated.
             items: Bytes,
         },
-        /// A large answer: fetch its encoding from me.
+        /// Announces a large response, which the requester must fetch in parts.
         27 => Lent(loan: Loan),
-        /// Bytes of a loan.
+        /// The requested byte range of a loan.
         28 => Bytes(part: Bytes),
         /// The files of a backup in the node's data directory.
         35 => BackupCatalog(entry: Box<CatalogEntry>),
-        /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
+        /// A frame of a backup file, and the position of the next frame. `None` at the end of the file, or if the file does not
+        /// exist.
         25 => Backup(frame: Option<(Bytes, FramePosition)>),
         /// Keys that have changed.
         72 => KeyLog(page: KeyLogPage),
-        /// What I know of users now.
+        /// The state of the responder's ACL users after the merge.
         26 => Users {
-            /// All of them, if they were asked for.
+            /// All users if the request carried a different digest, and otherwise empty.
             records: Vec<UserRecord>,
-            /// The digest of all.
+            /// The digest of all the responder's users.
             digest: u128,
         },
-        /// The cluster's settings as I know them.
+        /// The responder's copy of the cluster-wide settings.
         66 => Settings(records: Vec<SettingRecord>),
-        /// The answer to a request about steps.
         36 => Step(response: Box<StepResponse>),
     }
     irregular(put_compared, read_compared) {
-        /// What differs in some key ranges, and where to go on.
+        /// The differences found in the compared key ranges, and the position at which to resume.
         21 | 23 => Compared(RangeFindings),
     }
 }
@@ -170,7 +166,7 @@ fn read_compared(_number: u8, reader: &mut Reader) -> Decoded<Response> {
 }
 
 impl Response {
-    /// Appends number and content.
+    /// Encodes the message number and the fields into `out`.
     pub fn put(&self, out: &mut BytesMut) {
         Codec::put(self, out);
     }

@@ -9,34 +9,34 @@ use crate::base::id::Db;
 use crate::commands::core::session::Quorum;
 use crate::commands::scripting::Notice;
 
-/// A script whose commands are run one by one.
+/// The record with which another node can finish a script of version 0.2.0 after a crash.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FailoverLog {
-    /// By which it is known. Its idempotent writes have the numbers behind it.
+    /// The id of the log. The script's writes use the following numbers as idempotency ids.
     pub number: u64,
     /// The client's database.
     pub db: Db,
     /// The client's quorums.
     pub quorum: Quorum,
-    /// What the client called.
+    /// The client's command and its arguments.
     pub args: Vec<Bytes>,
     /// See [`crate::commands::Session::caller`].
     pub caller: Option<Bytes>,
 }
 
 messages! {
-    /// What is said of a failover log.
+    /// A message about a script's failover log.
     #[derive(Debug, Clone, PartialEq)]
     pub enum FailoverUpdate: "will" {
-        /// These are the next ones.
+        /// Appends the replies of further commands to the log.
         1 => Replies(number: u64, replies: Bytes),
         /// The script has ended.
         2 => Done(number: u64),
-        /// Do you still run it? Answers 1 or 0.
+        /// Asks whether the receiver is still running the script. The response is 1 or 0.
         3 => Runs(number: u64),
     }
     irregular(put_log, read_log) {
-        /// Finish this script if I end before it does. Its commands had these replies so far, encoded one behind the other.
+        /// Asks the receiver to finish the script if the sender fails. Includes the encoded replies of the commands so far.
         0 | 4 => Made(FailoverLog, Bytes),
     }
 }
@@ -94,7 +94,7 @@ mod tests {
     use crate::peer::{CommandRequest, Request};
 
     #[test]
-    fn what_is_said_of_a_will_is_heard() {
+    fn failover_log_updates_round_trip() {
         let args = ["EVAL", "return 1", "0"].map(Bytes::from).to_vec();
         let failover_log = FailoverLog {
             number: 7,

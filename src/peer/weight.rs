@@ -1,4 +1,4 @@
-//! What a sender has to know of a message before it encodes it: whether it is large, and what it is about.
+//! The properties of a message that are needed before it is encoded: its size, region and keys.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,11 +10,11 @@ use crate::model::{Delta, KeySet};
 use crate::peer::{CommandRequest, DeltaRequest, SyncRequest};
 use crate::replica::weigh;
 
-/// What an argument costs beside its bytes: a long list of short ones is slow as well.
+/// The overhead counted per argument, since many short arguments are slow to process too.
 const ARGUMENT_BYTES: usize = 16;
 
 impl Request {
-    /// The delta that it carries.
+    /// Returns the delta that the request carries.
     pub fn delta(&self) -> Option<&Delta> {
         match self {
             Request::Delta(
@@ -24,7 +24,6 @@ impl Request {
         }
     }
 
-    /// That delta, to give its texts another form.
     pub fn delta_mut(&mut self) -> Option<&mut Delta> {
         match self {
             Request::Delta(
@@ -34,7 +33,7 @@ impl Request {
         }
     }
 
-    /// The one region whose lock it needs. Commands look for themselves.
+    /// Returns the single region whose lock the request needs. Returns `None` for forwarded commands, which take their own locks.
     pub fn region(&self) -> Option<Region> {
         match self {
             Request::Delta(
@@ -57,7 +56,7 @@ impl Request {
         }
     }
 
-    /// The keys of its region that it needs; none if it is about the region as a whole.
+    /// Returns the keys that the request accesses, or `None` if it names no particular keys.
     pub fn keys(&self) -> Option<KeySet> {
         match self {
             Request::Sync(SyncRequest::Row { row, .. }) => Some(KeySet::of_row(row)),
@@ -65,7 +64,7 @@ impl Request {
         }
     }
 
-    /// About how many bytes a command or a delta takes; 0 for other requests.
+    /// Returns the approximate size of a command or delta in bytes, and 0 for other requests.
     pub fn weight(&self) -> usize {
         match self {
             Request::Command(CommandRequest::Execute { args, .. }) => {
@@ -75,8 +74,8 @@ impl Request {
         }
     }
 
-    /// What [`Request::put`] writes, in pieces. An argument of over `shared` bytes is a piece of its own and not copied;
-    /// all other pieces pass through `encoded`.
+    /// Encodes the request like [`Request::put`], but as a list of buffers. An argument longer than `shared` bytes is included
+    /// without a copy; all other buffers pass through `encoded`.
     pub fn pieces(
         &self,
         features: u64,
@@ -106,7 +105,7 @@ impl Request {
 }
 
 impl Response {
-    /// About how many bytes an answer takes whose asker would fetch it if it were lent; 0 for others.
+    /// Returns the approximate size in bytes, or 0 for responses that cannot be fetched in parts.
     pub fn weight(&self) -> usize {
         match self {
             Response::Reply { reply, .. } | Response::Finished { reply, .. } => reply.weight(),

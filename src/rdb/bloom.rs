@@ -13,17 +13,16 @@ const DAMAGED: RdbError = RdbError::Damaged("Bloom filter");
 const MAX_HASHES: u32 = 1100;
 const MAX_LAYERS: usize = 1 << 14;
 
-/// So that sums over all layers fit a reply.
+/// Limits each layer's counts, so that their sum over all layers fits an integer reply.
 const MAX_COUNT: u64 = 1 << 48;
 
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A filter without its bits.
+/// The parameters of a scalable Bloom filter, without its bit arrays.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BloomHeader {
-    /// How it grows.
     pub scaling: BloomScaling,
-    /// Oldest first.
+    /// The sub-filters, oldest first.
     pub layers: Vec<BloomLayer>,
 }
 
@@ -39,19 +38,19 @@ pub struct BloomScaling {
 /// One plain Bloom filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BloomLayer {
-    /// The size of its bit array.
+    /// The size of the bit array.
     pub bytes: u64,
-    /// How many items it has.
+    /// The number of items added.
     pub items: u64,
-    /// Its rate of false positives when it is full.
+    /// The false-positive rate at full capacity.
     pub error: f64,
-    /// Follows from `error`.
+    /// Derived from the false-positive rate.
     pub bits_per_item: f64,
     /// How many bits an item sets.
     pub hashes: u32,
-    /// How many items it is made for.
+    /// The number of items for which the layer is sized.
     pub capacity: u64,
-    /// Unless this is 0, it uses only so many bits of a hash.
+    /// If not 0, only this many bits of each hash are used.
     pub hash_bits: u8,
 }
 
@@ -60,7 +59,7 @@ impl BloomScaling {
     const WIDE_HASH: u32 = 4;
     const FIXED: u32 = 8;
 
-    /// As RedisBloom creates filters.
+    /// Creates the options that RedisBloom uses for new filters.
     pub fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
         let fixed = if is_fixed { Self::FIXED } else { 0 };
         BloomScaling {
@@ -69,21 +68,21 @@ impl BloomScaling {
         }
     }
 
-    /// Whether it refuses items instead of growing.
+    /// Returns whether a full filter rejects items instead of growing.
     pub fn is_fixed(self) -> bool {
         self.options & Self::FIXED != 0
     }
 
-    /// The first releases of RedisBloom used a hash of 32 bits.
+    /// Returns false for unknown options, and for the 32-bit hash of early RedisBloom releases.
     fn is_supported(self) -> bool {
         self.options < 16 && self.options & Self::WIDE_HASH != 0
     }
 }
 
 impl BloomLayer {
-    /// An empty layer, if these parameters allow one.
+    /// Creates an empty layer. Returns `None` for invalid parameters.
     pub fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
-        // The square of ln 2, in as many digits as give RedisBloom's sizes.
+        // The constant is (ln 2)², rounded so that the sizes match RedisBloom's.
         let bits_per_item = -error.ln() / 0.480_453_013_918_201;
         let layer = BloomLayer {
             bytes: ((capacity as f64 * bits_per_item) as u64)
@@ -100,7 +99,7 @@ impl BloomLayer {
         layer.is_valid().then_some(layer)
     }
 
-    /// How many bits it uses.
+    /// Returns the number of bits that the layer uses.
     pub fn modulus(&self) -> u64 {
         if self.hash_bits == 0 {
             self.bytes * 8
@@ -131,12 +130,12 @@ fn hashes_for(bits_per_item: f64) -> u32 {
 }
 
 impl BloomHeader {
-    /// A figure of all layers together.
+    /// Sums `figure` over all layers.
     pub fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
         self.layers.iter().map(figure).fold(0, u64::saturating_add)
     }
 
-    /// The first chunk of `BF.SCANDUMP`.
+    /// Encodes the header as the first chunk of `BF.SCANDUMP`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u64_le(self.total(|layer| layer.items));
@@ -158,7 +157,7 @@ impl BloomHeader {
 
     /// Reads and checks what [`BloomHeader::encode`] wrote.
     pub fn decode(chunk: &[u8]) -> Option<BloomHeader> {
-        // Encoding it again checks the redundant fields.
+        // Re-encoding the header validates its redundant fields.
         Self::parse(chunk)
             .ok()
             .filter(|header| header.is_valid() && header.encode() == chunk)
@@ -193,8 +192,8 @@ impl BloomHeader {
     }
 }
 
-/// Reads a filter as chunks; none if its version or hash is not known. The header comes first and describes all layers, so
-/// the whole filter is in memory.
+/// Reads a Bloom filter as chunks, or returns `None` for an unsupported version or hash. The whole filter is buffered, because
+/// the first chunk describes all layers.
 pub(super) fn read(
     input: &mut Input<impl Read>,
     version: u64,

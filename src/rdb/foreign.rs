@@ -1,4 +1,4 @@
-//! Skips what redynamo has no place for: the data of other modules, and arrays.
+//! Skips data that redynamo does not support: other modules' values, and arrays.
 
 use std::io::Read;
 
@@ -13,7 +13,7 @@ pub(super) fn skip_module(input: &mut Input<impl Read>) -> Result<String, RdbErr
     Ok(name)
 }
 
-/// Skips what modules have attached to the next key.
+/// Skips the module metadata attached to the next key.
 pub(super) fn skip_key_metadata(input: &mut Input<impl Read>) -> Result<(), RdbError> {
     for _ in 0..input.length()? {
         let _class = input.array::<4>()?;

@@ -8,10 +8,10 @@ use super::{RdbError, lzf};
 use crate::base::crc64;
 use crate::base::limits::MAX_STRING_BYTES;
 
-/// Most bytes allocated on the word of a length alone.
+/// The maximum number of bytes to allocate for a declared length before the data is read.
 const TRUSTED: u64 = 1 << 20;
 
-/// Bytes that are counted and summed as they are read.
+/// A reader that tracks its position and a running checksum.
 pub(super) struct Input<R> {
     inner: R,
     pub(super) position: u64,
@@ -32,7 +32,7 @@ enum Form {
     Compressed(lzf::Decoder),
 }
 
-/// A number as the string that it stands for.
+/// Formats an integer-encoded string as decimal digits.
 pub(super) fn decimal(number: i64) -> Bytes {
     Bytes::copy_from_slice(itoa::Buffer::new().format(number).as_bytes())
 }
@@ -79,7 +79,7 @@ impl<R: Read> Input<R> {
         }
     }
 
-    /// Unix milliseconds; a negative time stands for none.
+    /// Reads a time in Unix milliseconds. Returns `None` for a negative time.
     pub(super) fn time(&mut self) -> Result<Option<u64>, RdbError> {
         Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
     }
@@ -128,7 +128,7 @@ impl<R: Read> Input<R> {
         })
     }
 
-    /// The next part of `text`, of about `most` bytes or what is left.
+    /// Reads about `most` further bytes of `text`, or the remainder if that is shorter.
     pub(super) fn part(&mut self, text: &mut Text, most: u64) -> Result<Bytes, RdbError> {
         let wanted = text.left.min(most);
         if wanted > self.longest {
@@ -157,7 +157,7 @@ impl<R: Read> Input<R> {
     }
 }
 
-/// The string that begins at `at` in a payload, and where it ends.
+/// Reads the RDB string at offset `at`, and returns it with its end offset.
 pub fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
     let mut input = Input::new(payload.get(at..)?, MAX_STRING_BYTES as u64);
     Some((input.string().ok()?, at + input.position as usize))
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_of_a_string_is_read_and_a_cut_one_is_refused() {
+    fn all_string_encodings_are_read_and_truncated_strings_are_rejected() {
         for (dump, text) in [
             (&b"\x03abc"[..], "abc"),
             (b"\x40\x03abc", "abc"),
@@ -176,7 +176,7 @@ mod tests {
             (b"\xc0\xff", "-1"),
             (b"\xc1\x00\x01", "256"),
             (b"\xc2\0\0\x01\0", "65536"),
-            // "a", then eleven bytes copied from one back.
+            // LZF: the literal "a", then a back reference of length 11 at distance 1.
             (b"\xc3\x05\x0c\x00a\xe0\x02\x00", "aaaaaaaaaaaa"),
         ] {
             assert_eq!(

@@ -14,7 +14,7 @@ use crate::base::narrow_float::FloatFormat;
 
 const DAMAGED: RdbError = RdbError::Damaged("JSON document");
 
-/// None for a version that is not known.
+/// Reads a document as JSON text. Returns `None` for an unknown encoding version.
 pub(super) fn read(input: &mut Input<impl Read>, version: u64) -> Result<Option<Bytes>, RdbError> {
     let mut out = Vec::new();
     match version {
@@ -76,7 +76,7 @@ fn from_cbor(input: &mut &[u8], depth: usize, out: &mut Vec<u8>) -> Result<(), R
     }
 }
 
-/// The first byte of an item, and the number that it holds or announces.
+/// Reads the initial byte of a CBOR item and its argument (a value or a length).
 fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64), RdbError> {
     let first = *input.split_off_first().ok_or(DAMAGED)?;
     match first & 31 {
@@ -86,7 +86,7 @@ fn cbor_head(input: &mut &[u8]) -> Result<(u8, u64), RdbError> {
     }
 }
 
-/// All elements are little-endian. The last tag is RedisJSON's own.
+/// Converts a little-endian CBOR typed array to JSON. Tag 0x10000 is specific to RedisJSON.
 fn typed_array(input: &mut &[u8], tag: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
     let (width, format): (u64, _) = match tag {
         64 | 69..=72 | 77..=79 => (1 << (tag & 3), None),

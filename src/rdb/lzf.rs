@@ -13,7 +13,7 @@ const DAMAGED: RdbError = RdbError::Damaged("compressed string");
 pub(super) struct Decoder {
     /// Compressed bytes that are still to be read.
     packed: u64,
-    /// The end of the output so far.
+    /// The most recent output, kept for back references.
     window: Vec<u8>,
 }
 
@@ -25,7 +25,7 @@ impl Decoder {
         }
     }
 
-    /// The next `wanted` bytes, and up to 263 more, of the `left` that the string still has.
+    /// Decompresses the next `wanted` bytes, plus up to 263 more. `left` is the remaining uncompressed length.
     pub(super) fn part(
         &mut self,
         input: &mut impl Read,

@@ -64,7 +64,7 @@ impl From<io::Error> for RdbError {
     }
 }
 
-/// Whose numbers for types apply: the two projects have assigned them independently since RDB 11.
+/// Selects Redis' or Valkey's type codes, which have diverged since RDB 11.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     Redis,
@@ -72,8 +72,8 @@ enum Dialect {
 }
 
 impl Dialect {
-    /// All types of Redis 8.8 (RDB 14) and Valkey 9.1 (RDB 80) are known. The versions after those are accepted for the
-    /// sake of the types that they share with them.
+    /// Returns the dialect of an RDB version. All types of Redis 8.8 (RDB 14) and Valkey 9.1 (RDB 80) are known. A few later
+    /// versions are accepted, so that their unchanged types can be read.
     fn of(version: u16) -> Result<Dialect, RdbError> {
         match version {
             0..=17 => Ok(Dialect::Redis),
@@ -86,18 +86,16 @@ impl Dialect {
 /// The type of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Type {
-    /// One that redynamo has.
+    /// A type that redynamo supports.
     Known(Kind),
-    /// Another module's type or an array, by the name that `TYPE` gives it. The value is skipped and has no items.
+    /// An unsupported module type or an array, with its `TYPE` name. The value is skipped and has no items.
     Foreign(String),
 }
 
 /// The id of a stream's entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
-    /// The part before the dash.
     pub ms: u64,
-    /// The part after the dash.
     pub seq: u64,
 }
 
@@ -119,37 +117,32 @@ pub enum Item {
     Document(Bytes),
     /// A part of a Bloom filter, as `BF.LOADCHUNK` takes it.
     Chunk {
-        /// Where it ends.
+        /// The `BF.LOADCHUNK` iterator, which marks the end of this chunk.
         cursor: u64,
-        /// The header, or bits.
+        /// The filter's header, or part of a bit array.
         data: Bytes,
     },
     /// An element of a list, from head to tail, or a member of a set.
     Element(Bytes),
     /// A member of a sorted set.
     Scored {
-        /// Its name.
         member: Bytes,
         /// Never NaN.
         score: f64,
     },
     /// A field of a hash.
     Field {
-        /// Its name.
         name: Bytes,
-        /// Its value.
         value: Bytes,
-        /// When it expires.
         expires: Option<u64>,
     },
     /// An entry of a stream.
     Entry {
-        /// Its id.
         id: StreamId,
         /// Names and values, alternating.
         fields: Vec<Bytes>,
     },
-    /// What `XSETID` sets.
+    /// The stream metadata that `XSETID` sets.
     StreamState {
         /// The highest id ever added.
         last_id: StreamId,
@@ -160,49 +153,43 @@ pub enum Item {
     },
     /// A consumer group.
     Group {
-        /// Its name.
         name: Bytes,
-        /// The last id delivered to it.
+        /// The last id delivered to the group.
         last_id: StreamId,
-        /// How many entries it has read, if that is known.
+        /// The number of entries that the group has read, if known.
         entries_read: Option<u64>,
     },
-    /// A consumer of the last group.
+    /// A consumer of the preceding `Group`.
     Consumer {
-        /// Its name.
         name: Bytes,
-        /// When it last tried to read.
+        /// The time of the consumer's last read attempt.
         seen: u64,
-        /// When it last got something, if ever.
+        /// The time of the consumer's last successful read, if any.
         active: Option<u64>,
     },
-    /// An entry that the last consumer has not acknowledged. The stream may no longer hold it.
+    /// An entry that the preceding `Consumer` has not acknowledged. The entry may have been deleted from the stream.
     Pending {
-        /// The entry's id.
         id: StreamId,
-        /// When it was last delivered.
+        /// The time of the last delivery.
         delivered: u64,
-        /// How often it was delivered.
         deliveries: u64,
     },
-    /// Stands in place of a consumer before the entries that `XNACK` has released.
+    /// Takes the place of a `Consumer` item before the pending entries that `XNACK` has released.
     Released,
-    /// What `XCFGSET` sets. It follows the groups, and precedes the messages.
+    /// The stream's idempotency settings (`XCFGSET`). Follows the groups and precedes the `Message` items.
     Window(IdempotencyWindow),
-    /// A message of an idempotent producer. The stream may no longer hold its entry.
+    /// A message of an idempotent producer. Its entry may have been deleted from the stream.
     Message {
-        /// The producer.
         producer: Bytes,
-        /// Its name for the message.
+        /// The producer's idempotency id for the message.
         name: Bytes,
-        /// The entry's id.
         id: StreamId,
     },
-    /// The counts that follow the messages.
+    /// Totals for idempotent producers. Follows the `Message` items.
     MessageTotals {
-        /// How many were ever added.
+        /// The number of messages ever added.
         added: u64,
-        /// How many were recognised as repetitions.
+        /// The number of messages detected as duplicates.
         duplicates: u64,
     },
 }

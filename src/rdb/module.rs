@@ -16,10 +16,10 @@ pub(super) const STRING: u8 = 5;
 
 pub(super) const DAMAGED: RdbError = RdbError::Damaged("module data");
 
-/// An id is nine of these letters, then ten bits of version.
+/// The alphabet of module type names. A module id encodes nine of these characters, then a 10-bit version.
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// The name of a type and the version of its encoding.
+/// Splits a module id into the type name and the encoding version.
 pub(super) fn split_id(id: u64) -> (String, u64) {
     let letter = |at| char::from(LETTERS[((id >> (58 - 6 * at)) & 63) as usize]);
     ((0..9u32).map(letter).collect(), id & 1023)
@@ -33,7 +33,7 @@ pub(super) fn id_of(name: &str, version: u64) -> u64 {
 }
 
 impl<R: Read> Input<R> {
-    /// Servers have written signed numbers under either type.
+    /// Reads an integer field. Accepts both opcodes, because servers have written signed numbers with either.
     pub(super) fn integer_field(&mut self) -> Result<u64, RdbError> {
         match self.byte()? {
             SIGNED | UNSIGNED => self.length(),

@@ -27,15 +27,15 @@ impl Encoding {
     }
 }
 
-/// The elements of one such string, decoded one at a time.
+/// An incremental decoder for a listpack, ziplist, intset or zipmap.
 pub(super) struct Packed {
     encoding: Encoding,
-    /// Without header and terminator.
+    /// The undecoded bytes, without header and terminator.
     rest: Bytes,
-    /// How many elements the header announces; it has no room for large numbers.
+    /// The element count in the header, or `None` if the count is too large for that field.
     announced: Option<usize>,
     taken: usize,
-    /// Bytes of each number of an intset.
+    /// The width of an intset's integers, in bytes.
     width: usize,
 }
 
@@ -52,7 +52,7 @@ impl Packed {
         Ok(packed)
     }
 
-    /// Whether another element follows.
+    /// Returns whether another element follows.
     pub(super) fn has_more(&self) -> Result<bool, RdbError> {
         if self.rest.is_empty() && self.announced.is_some_and(|count| count != self.taken) {
             return Err(self.encoding.damaged());
@@ -128,7 +128,7 @@ impl Packed {
             0xF4 => self.signed(8),
             _ => None,
         }?;
-        // The element's size follows in groups of seven bits. Some servers spend a leading zero on sizes like 16,383.
+        // The element's size follows in groups of seven bits. Some servers add a leading zero group for sizes such as 16,383.
         let size = before - self.rest.len();
         let mut stated = 0;
         while stated < size {
@@ -168,7 +168,7 @@ impl Packed {
         Some(element)
     }
 
-    /// A length of one byte, or of five.
+    /// Reads a length that is encoded in one or five bytes.
     fn short_or_long(&mut self) -> Option<usize> {
         match self.unsigned(1)? {
             255 => None,

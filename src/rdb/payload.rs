@@ -9,7 +9,6 @@ use crate::base::limits::MAX_STRING_BYTES;
 
 /// A dumped value that is being read.
 pub struct DumpPayload<'a> {
-    /// Its type.
     pub kind: Type,
     input: Input<&'a [u8]>,
     value: Value,
@@ -44,7 +43,6 @@ impl<'a> DumpPayload<'a> {
         Ok(DumpPayload { kind, input, value })
     }
 
-    /// The value's next item.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, u64::MAX)
     }

@@ -9,7 +9,7 @@ use super::value::Value;
 use super::{Dialect, Item, RdbError, Type, foreign};
 
 pub(super) const KEY_METADATA: u8 = 243;
-/// Valkey's use of the same number.
+/// Valkey uses opcode 243 for slot imports, where Redis uses it for key metadata.
 const SLOT_IMPORT: u8 = 243;
 const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
@@ -26,7 +26,7 @@ const END: u8 = 255;
 /// Bytes in each part of a long string.
 const PART: u64 = 1 << 20;
 
-/// Whether a file that begins with these bytes is a snapshot.
+/// Returns whether a file that begins with these bytes is a snapshot.
 pub fn is_snapshot(start: &[u8]) -> bool {
     start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
 }
@@ -34,36 +34,33 @@ pub fn is_snapshot(start: &[u8]) -> bool {
 /// A key of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotKey {
-    /// Its database.
     pub db: u64,
-    /// Its name.
     pub name: Bytes,
-    /// The type of its value.
     pub kind: Type,
-    /// When it expires, in Unix milliseconds.
+    /// The expiry time, in Unix milliseconds.
     pub expires: Option<u64>,
 }
 
-/// What a snapshot holds.
+/// A top-level record of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotRecord {
     /// A key, whose value [`SnapshotReader::next_item`] yields.
     Key(SnapshotKey),
     /// The code of a function library.
     Library(Bytes),
-    /// The name and value of a fact about the snapshot, such as `redis-ver`.
+    /// The name and value of an auxiliary field, such as `redis-ver`.
     Aux(Bytes, Bytes),
-    /// Names something that redynamo has no place for.
+    /// Describes an unsupported record that was skipped.
     Omitted(String),
 }
 
-/// A snapshot that is being read. It takes no byte after the snapshot's end from its input, which should be buffered.
+/// A streaming snapshot reader. It never reads past the end of the snapshot. The input should be buffered.
 pub struct SnapshotReader<R> {
     input: Input<R>,
     version: u16,
     dialect: Dialect,
     db: u64,
-    /// Of the next key.
+    /// The expiry time of the next key.
     expires: Option<u64>,
     value: Value,
 }
@@ -88,17 +85,17 @@ impl<R: Read> SnapshotReader<R> {
         })
     }
 
-    /// How many bytes have been read.
+    /// Returns how many bytes have been read.
     pub fn position(&self) -> u64 {
         self.input.position
     }
 
-    /// The next item of the last key.
+    /// Returns the next item of the current key's value.
     pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, PART)
     }
 
-    /// The next record, skipping what is left of the last key. `None` at the end, if the checksum is right.
+    /// Returns the next record, skipping the rest of the current key. At the end, verifies the checksum and returns `None`.
     pub fn next_record(&mut self) -> Result<Option<SnapshotRecord>, RdbError> {
         while self.next_item()?.is_some() {}
         let input = &mut self.input;

@@ -19,7 +19,7 @@ const DAMAGED: RdbError = RdbError::Damaged("stream");
 const DELETED: u64 = 1;
 const SAME_FIELDS: u64 = 2;
 
-/// What the input holds next, once the current consumer's entries are read.
+/// The section of the stream to read after the current consumer's pending entries.
 #[derive(Clone, Copy)]
 enum Stage {
     Entries { nodes: u64 },
@@ -29,7 +29,7 @@ enum Stage {
     Done,
 }
 
-/// What is left of a stream.
+/// The state of a partly decoded stream.
 pub(super) struct Stream {
     revision: u8,
     stage: Stage,
@@ -37,14 +37,14 @@ pub(super) struct Stream {
     entries: u64,
     highest: StreamId,
     groups: u64,
-    /// Time and count of delivery of the group's pending entries, until a consumer names them as its own.
+    /// The delivery time and count of the group's pending entries that are not yet matched to a consumer.
     unclaimed: BTreeMap<StreamId, (u64, u64)>,
     /// Pending entries of the current consumer that are still to be read.
     owned: u64,
     producer: Bytes,
 }
 
-/// A listpack of entries, whose ids and field names are relative to its head.
+/// A listpack of stream entries, whose ids and field names are relative to its master entry.
 struct Node {
     packed: Packed,
     base: StreamId,
@@ -209,7 +209,8 @@ impl Stream {
         Ok(Some(Item::Window(IdempotencyWindow { seconds, size })))
     }
 
-    /// Reads on, with so many producers `left` after the current one, and so many `messages` of that one.
+    /// Reads the next idempotent-producer record. The current producer has `messages` unread messages, and `left` producers
+    /// follow.
     fn message(
         &mut self,
         input: &mut Input<impl Read>,

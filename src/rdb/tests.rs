@@ -1,8 +1,8 @@
-//! Encodings that no current server writes. Those that they do write are tested with them, in `tests/cluster/import`.
+//! Tests of encodings that no current server writes. `tests/cluster/import` tests the current encodings against real servers.
 
 use super::*;
 
-/// The keys of a snapshot without a checksum, with their items.
+/// Parses `body` as a snapshot without a checksum, and returns its keys with their items.
 fn read(body: &[u8]) -> Result<Vec<(SnapshotKey, Vec<Item>)>, RdbError> {
     let file = [b"REDIS0004", body, b"\xff"].concat();
     let mut reader = SnapshotReader::open(&file[..])?;
@@ -53,7 +53,7 @@ fn old_encodings_are_read_and_no_changed_byte_causes_a_panic() {
 }
 
 #[test]
-fn a_module_value_of_an_unknown_version_is_named_and_skipped() {
+fn a_module_value_of_an_unknown_version_is_reported_and_skipped() {
     let module = b"\x07\x01j\x81\x45\xe2\x52\x38\xdf\x91\x2c\x09\x05\x02{}\x02\x07\x03\0\0\0\0\0";
     let keys = read(&[module, &b"\xfe\x02\xfd\x09\0\0\0\0\x01k\x01v"[..]].concat()).unwrap();
     assert_eq!(keys[0].0.kind, Type::Foreign("ReJSON-RL".into()));

@@ -1,4 +1,4 @@
-//! One value, item by item, in each of the encodings that its type byte can name.
+//! Decodes one RDB value item by item, in any of its encodings.
 
 use std::io::Read;
 
@@ -9,7 +9,7 @@ use super::{Dialect, Item, RdbError, Type, bloom, foreign, json_text, module};
 use crate::base::kind::Kind;
 use crate::base::num::parse_loose_f64;
 
-/// What each item of a collection consists of.
+/// The layout of each item of a collection.
 #[derive(Clone, Copy)]
 pub(super) enum Shape {
     Element,
@@ -18,14 +18,14 @@ pub(super) enum Shape {
     /// A member, and its score as a double.
     BinaryScore,
     Field,
-    /// An expiry counted from 1 at `base`, 0 for none; then name and value.
+    /// The expiry, stored as `time - base + 1` or 0 for none, then the field's name and value.
     ExpiryThenField {
         base: u64,
     },
     FieldThenExpiry,
 }
 
-/// What is left of a value.
+/// The state of a partly decoded value.
 pub(super) enum Value {
     Done,
     Text(Text),
@@ -40,11 +40,11 @@ pub(super) enum Value {
     Stream(Box<Stream>),
 }
 
-/// Items within one or more packed strings.
+/// Items stored in one or more listpacks or similar compact encodings.
 pub(super) struct Nodes {
     shape: Shape,
     encoding: Encoding,
-    /// Whether each node first says if it is packed or one large element.
+    /// Whether each node starts with a tag that marks it as packed or as one large element.
     tagged: bool,
     left: u64,
     current: Option<Packed>,
@@ -130,7 +130,7 @@ impl Value {
         Ok((Type::Known(kind), value))
     }
 
-    /// The next item. A string comes in parts of about `part` bytes.
+    /// Returns the next item. A string comes in parts of about `part` bytes.
     pub(super) fn next(
         &mut self,
         input: &mut Input<impl Read>,

@@ -33,7 +33,7 @@ pub const END: u8 = 255;
 /// Redis refuses a hash with a field that expires later than this.
 pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 
-/// The versions that can be written. Nodes tell each other the discriminant.
+/// The RDB versions that can be written. The discriminant is sent between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[repr(u8)]
 pub enum RdbVersion {
@@ -42,15 +42,15 @@ pub enum RdbVersion {
     Redis5 = 9,
     /// Adds functions and the counters of streams.
     Redis7 = 10,
-    /// Adds when a consumer was last active. Also Valkey 7 and 8.
+    /// Adds the last active time of stream consumers. Also used by Valkey 7 and 8.
     Redis72 = 11,
     /// Adds hash fields that expire.
     Redis74 = 12,
-    /// Reads three lengths of listpack items differently than all versions before it.
+    /// Encodes three boundary lengths of listpack items differently from all earlier versions.
     Redis88 = 14,
     /// Has its own encoding of hash fields that expire.
     Valkey9 = 80,
-    /// Reads listpacks as Redis 8.8 does, under the number of Valkey 9.0.
+    /// Encodes listpacks like Redis 8.8, but has the same RDB version number as Valkey 9.0.
     Valkey91 = 81,
 }
 
@@ -63,21 +63,19 @@ impl RdbVersion {
         [Redis5, Redis7, Redis72, Redis74, Redis88, Valkey9, Valkey91]
     };
 
-    /// The version with this discriminant.
     pub fn from_number(number: u64) -> Option<RdbVersion> {
         RdbVersion::ALL
             .into_iter()
             .find(|version| *version as u64 == number)
     }
 
-    /// The version with this name.
     pub fn named(name: &[u8]) -> Option<RdbVersion> {
         RdbVersion::ALL
             .into_iter()
             .find(|version| version.name().as_bytes() == name)
     }
 
-    /// What users call it.
+    /// Returns the version as users specify it.
     pub fn name(self) -> String {
         if self == RdbVersion::Valkey91 {
             "80.1".to_owned()
@@ -86,7 +84,7 @@ impl RdbVersion {
         }
     }
 
-    /// The oldest servers that load it.
+    /// Returns the oldest servers that can load this version.
     pub fn servers(self) -> &'static str {
         match self {
             RdbVersion::Redis5 => "Redis 5 or Valkey 7",
@@ -100,15 +98,14 @@ impl RdbVersion {
     }
 }
 
-/// An encoded value.
 #[derive(Debug, Clone)]
 pub struct EncodedValue {
-    /// The oldest version that has its encoding.
+    /// The oldest RDB version that supports this value's encoding.
     pub version: RdbVersion,
-    /// Whether it has a listpack that Redis 8.8 and Valkey 9.1 misread.
+    /// Whether the value has a listpack that Redis 8.8 and Valkey 9.1 misread.
     pub has_legacy_listpack: bool,
     encoding: u8,
-    /// The length, which is known last. It is kept apart so that a large body is not moved for it.
+    /// The length prefix, which is known only after encoding. It is stored separately to avoid moving a large body.
     prefix: Vec<u8>,
     body: Bytes,
 }
@@ -126,17 +123,15 @@ impl EncodedValue {
         }
     }
 
-    /// A string.
     pub fn string(text: Bytes) -> EncodedValue {
         EncodedValue::new(STRING, RdbVersion::Redis5, text.len() as u64, text)
     }
 
-    /// The string, if it is one.
     pub fn as_string(&self) -> Option<&Bytes> {
         (self.encoding == STRING).then_some(&self.body)
     }
 
-    /// The value as `DUMP` returns it.
+    /// Returns the value as `DUMP` returns it.
     pub fn payload(&self) -> Bytes {
         seal(
             [&[self.encoding], &self.prefix[..], &self.body].concat(),
@@ -162,7 +157,7 @@ impl EncodedValue {
 pub struct CollectionWriter {
     count: u64,
     body: Vec<u8>,
-    /// Each hash field's length in the body, and its expiry. One that expires changes the encoding of all.
+    /// The encoded length and the expiry of each hash field. One expiring field changes the encoding of all fields.
     fields: Vec<(usize, Option<u64>)>,
 }
 
@@ -190,7 +185,7 @@ impl CollectionWriter {
         ));
     }
 
-    /// How many fields expire.
+    /// Returns how many fields expire.
     pub fn expiring_fields(&self) -> u64 {
         self.fields
             .iter()
@@ -198,7 +193,7 @@ impl CollectionWriter {
             .count() as u64
     }
 
-    /// The value. Fields lose their expiry if `newest` has no encoding for it.
+    /// Returns the encoded collection. Field expiries are dropped if version `newest` does not support them.
     pub fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
         let earliest = self.fields.iter().filter_map(|(_, expiry)| *expiry).min();
         let encoding = match (kind, earliest) {
@@ -272,7 +267,7 @@ pub fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
     out.put_slice(magic.as_bytes());
 }
 
-/// Appends a fact about the file.
+/// Appends an auxiliary field, such as `redis-ver`.
 pub fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(AUX);
     put_string(out, name.as_bytes());

@@ -1,9 +1,9 @@
-//! The apply path through which rows change. In one batch: rows, the note of what the clock gained; under the same lock:
-//! clock, Merkle tree, counts, the row cache.
+//! The apply path: the only code that changes rows. It submits the rows and the clock's new dots to storage in one batch, and
+//! updates the clock, Merkle tree, counts and row cache under the same lock.
 //!
-//! Changes are submitted first and taken into memory only when the committer has them: a refused change leaves no trace.
+//! In-memory state changes only after the committer has accepted the batch, so a refused change has no effect.
 //!
-//! A dot is searched in its own row only, never in the whole change, which may have a million rows.
+//! A dot is looked up only in its own row, never in the whole change, which may have a million rows.
 
 mod seen;
 mod several;
@@ -45,29 +45,28 @@ use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::{Change, Committer, Space, Ticket};
 
-/// A row on its way through the apply path.
+/// A row's state before and after the change being applied.
 pub(super) struct RowUpdate {
     pub row: Bytes,
     token: Token,
-    /// The row's role within its key.
     pub tag: Tag,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
-    /// Of a head row: none of the rows that its key had before stays visible.
+    /// For a head row: whether none of the key's previous element rows stays visible.
     starts_empty: bool,
 }
 
 impl RowUpdate {
-    /// Whether nothing but this row changes with it.
+    /// Returns whether this is the head row of a key without collections, so that no other row changes with it.
     fn is_alone(&self) -> bool {
         self.tag == Tag::HEAD && self.before.summary().is_none() && self.after.summary().is_none()
     }
 }
 
-/// Rows of one region in the form in which they are stored.
+/// The changed rows of one region, encoded for storage.
 struct ReadyRows {
     heads: SmallVec<[RowUpdate; 1]>,
-    /// Of each head row: its hash in the row cache, what it changes of the Merkle tree, and its stored form.
+    /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
     others: Vec<Change>,
     moved: Moved,
@@ -75,7 +74,7 @@ struct ReadyRows {
 }
 
 impl ReadyRows {
-    /// The changes for the store, and their number. Takes the keys out of the head rows.
+    /// Returns the storage changes and their count. Moves the row keys out of `heads`.
     #[inline]
     fn changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
@@ -135,8 +134,8 @@ impl Replica {
 }
 
 impl ApplyPath<'_> {
-    /// Commits what a draft changed. The delta has its rows only if it will be replicated;
-    /// `fan_out` says so, and whether the change is conditional.
+    /// Commits a draft's changes. `fan_out` is `Some(is_conditional)` if the delta will be replicated; otherwise the returned
+    /// delta has no rows.
     pub(super) fn commit_draft(
         &self,
         state: &mut RegionState,
@@ -152,7 +151,7 @@ impl ApplyPath<'_> {
         Ok((delta, ticket))
     }
 
-    /// The delta of a draft, its rows for the apply path, and the dots that its region gains.
+    /// Converts a draft's changes into a delta, the row updates to apply, and the dots to add to the region's clock.
     #[inline(always)]
     fn updates_of_draft(
         &self,
@@ -187,7 +186,7 @@ impl ApplyPath<'_> {
             .any(|changed| changed.superseded.iter().any(passed))
             .then_some(first);
         for mut changed in changed {
-            // A client's context may name dots that have not arrived here.
+            // A client's causal context may contain dots that this replica has not received yet.
             for dot in changed
                 .superseded
                 .iter()
@@ -207,7 +206,7 @@ impl ApplyPath<'_> {
         Ok((delta, row_update, gained))
     }
 
-    /// Gives the large texts that a draft made the form in which its delta carries them.
+    /// Converts the large values that a draft wrote into the form in which they are sent to peers.
     fn make_ready_to_send(&self, state: &RegionState, changed: &mut Changed) -> Result<(), Fault> {
         if !self.pages.concerns(&changed.after) || !may_be_paged(&changed.row) {
             return Ok(());
@@ -224,7 +223,8 @@ impl ApplyPath<'_> {
         Ok(())
     }
 
-    /// Refuses a delta, before anything of it is noted, if it has a patch that is needed here and has nothing to go over.
+    /// Fails if the delta contains a patch that must be applied but whose base version is missing here. Runs before any state
+    /// changes.
     fn check_bases(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
         for (row, dot, text) in delta.large_texts() {
             if let Some(base) = text.patch().and_then(|patch| patch.base)
@@ -241,8 +241,8 @@ impl ApplyPath<'_> {
         Ok(())
     }
 
-    /// Applies a peer's delta to a region whose lock is held; with it goes a hint. Conflicts are looked for at the moment
-    /// that is given, if one is.
+    /// Applies a peer's delta to a locked region, and stores `hint` in the same batch. If `conflicts_at` is set, also checks for
+    /// conflicts as of that time.
     pub(super) fn apply_locked(
         &self,
         state: &mut RegionState,
@@ -288,14 +288,14 @@ impl ApplyPath<'_> {
                 )?);
             }
         }
-        // A stand-in lacks most of what a coordinator has seen, and gives no exact numbers.
+        // Skip this on a stand-in: it lacks most of the coordinator's data, and does not serve exact counter values.
         if hint.is_none() {
             missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
         }
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
             self.pass(state, delta.region, row_update, gained, hint)?;
         }
-        // An acknowledgement says that the effects of all these dots are here.
+        // Acknowledging the delta promises that all its dots have been applied here.
         check!(
             delta.rows.iter().all(|(_, change)| {
                 let new = change.new.iter().map(|version| &version.dot);
@@ -305,7 +305,7 @@ impl ApplyPath<'_> {
             "{} has applied a delta, and lacks a dot of it",
             delta.region
         );
-        // A known delta gets a ticket too: it may not be committed yet.
+        // A duplicate delta also gets a commit ticket, because its first copy may not be committed yet.
         Ok(Applied {
             ticket: state.last,
             missed_updates,
@@ -313,7 +313,7 @@ impl ApplyPath<'_> {
         })
     }
 
-    /// Merges a peer's cell of a row, given what the peer knew when it read its clock.
+    /// Merges a peer's versions of a row. `peer` is the peer's clock at the start of the sync.
     pub(super) fn merge_locked(
         &self,
         state: &mut RegionState,
@@ -360,7 +360,7 @@ impl ApplyPath<'_> {
         }
     }
 
-    /// Puts versions into a row whatever the clock says of them.
+    /// Inserts versions into a row, even if the region's clock marks them as superseded.
     pub(super) fn put_back<'v>(
         &self,
         region: Region,
@@ -393,8 +393,8 @@ impl ApplyPath<'_> {
         .map(drop)
     }
 
-    /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
-    /// rule 9 (digests)).
+    /// Applies a peer's range tombstone. Counts and digest are reset if it covers the whole local clock; otherwise the rows are
+    /// scanned again. See rule 9 (digests).
     pub(super) fn receive_clear(
         &self,
         state: &mut RegionState,
@@ -468,7 +468,7 @@ impl ApplyPath<'_> {
         })
     }
 
-    /// The dots that clears hide in a row, including the clears in this batch.
+    /// Returns the dots that range tombstones hide in a row, including the tombstones in the current batch.
     fn hides_within(
         &self,
         state: &RegionState,
@@ -480,7 +480,7 @@ impl ApplyPath<'_> {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
-        // They come first: see [`in_order`].
+        // Head rows come first: see [`in_order`].
         let heads = row_update
             .iter()
             .take_while(|row_update| row_update.tag == Tag::HEAD);
@@ -493,7 +493,7 @@ impl ApplyPath<'_> {
         Ok(hides)
     }
 
-    /// The apply path.
+    /// Applies row updates: encodes them, submits them to storage, then updates the in-memory state.
     fn pass(
         &self,
         state: &mut RegionState,
@@ -509,7 +509,7 @@ impl ApplyPath<'_> {
         Ok(ticket)
     }
 
-    /// The first half of the apply path, which may fail: derives all that is to be stored.
+    /// Computes and encodes all rows to store. This first phase of applying a change may fail.
     #[inline(always)]
     fn make_ready(
         &self,
@@ -564,7 +564,7 @@ impl ApplyPath<'_> {
             {
                 self.new_siblings.note(region, row);
             }
-            // Nearly never: only clearings of collections hide anything.
+            // Rare: only keys with a deleted collection have range tombstones to track.
             if after.is_ended() || !state.ended.is_empty() {
                 state.note_ended(row, after);
             }
@@ -578,7 +578,7 @@ impl ApplyPath<'_> {
         })
     }
 
-    /// The second half, which cannot fail: takes submitted rows into memory.
+    /// Updates the in-memory state for rows that were submitted to storage. This second phase cannot fail.
     #[inline(always)]
     fn take_submitted(
         &self,
@@ -629,7 +629,7 @@ impl ApplyPath<'_> {
         });
     }
 
-    /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
+    /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
     fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived();
         let mut fault = None;
@@ -646,7 +646,7 @@ impl ApplyPath<'_> {
         fault.map_or(Ok(()), Err)
     }
 
-    /// Adds a visible head row to counts and digest, and with it what its key summary says of the key's other rows.
+    /// Adds a visible head row to the region's counts and Merkle tree. The key's elements are included through its key summary.
     pub(super) fn take_in(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
         let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
             return;
@@ -663,7 +663,7 @@ impl ApplyPath<'_> {
         state.size.count_head(row, &Cell::default(), cell);
     }
 
-    /// Stores a row in another form. The region gains no dot, so peers see no change.
+    /// Rewrites a row's stored representation. No dot is issued, so peers see no change.
     pub(super) fn rewrite_row(
         &self,
         state: &mut RegionState,
@@ -677,8 +677,8 @@ impl ApplyPath<'_> {
     }
 }
 
-/// Checks that rows and clock change together: a version that is not in the clock could never be deleted, and a dot that is
-/// there too early deletes its version everywhere.
+/// Checks that rows and clock change together. A version missing from the clock could never be deleted, and a dot that enters the
+/// clock before its version deletes that version everywhere.
 fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gained: &[Dot]) {
     for dot in gained {
         check!(!state.clock.contains(*dot), "{region} gains {dot} twice");
@@ -703,25 +703,24 @@ fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gai
     }
 }
 
-/// Rows with their new cells.
+/// The row keys and new contents of changed rows other than head rows.
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
-/// Orders head rows first, so that their clears apply before the elements of the same delta.
+/// Orders head rows first, so that their range tombstones apply before the elements of the same delta.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
     let is_head = move |(row, _): &&(Bytes, RowChange)| rows.len() == 1 || RowKey::is_head(row);
     let others = rows.iter().filter(move |row| !is_head(row));
     rows.iter().filter(is_head).chain(others)
 }
 
-/// Up to this many rows are searched linearly instead of sorted.
+/// Up to this many rows are searched linearly instead of through a set.
 const FEW: usize = 4;
 
-/// The dots that these updates supersede, remove or hide, and those that were superseded before
-/// they arrived.
+/// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
 fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
     let mut gone = Clock::new();
     let mut add = |dot: Dot| _ = gone.add(dot);
-    // A pull brings rows one by one, and there are many.
+    // Avoid building a set for few rows: anti-entropy calls this once for every row.
     let many: BTreeSet<Dot> = match row_update.len() {
         0..=FEW => BTreeSet::new(),
         _ => row_update
@@ -748,11 +747,11 @@ fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
     gone
 }
 
-/// Dots that a change brings.
+/// The dots that a change adds to the region's clock.
 type Gained = SmallVec<[Dot; 2]>;
 
-/// Applies `change` to a cell, given the dots that clears hide (`hides`); `None` if the cell stays
-/// the same. `gained` collects the dots that are new to the region.
+/// Applies `change` to a row's versions, or returns `None` if they stay the same. `hides` holds the dots that range tombstones
+/// hide. Dots that are new to the region are appended to `gained`.
 fn changed_by(
     before: &Cell,
     state: &RegionState,
@@ -764,8 +763,7 @@ fn changed_by(
         clock: &state.clock,
         clear: hides,
     };
-    // A dot belongs to one row, so skip the dots that other rows gained. Searching them would take
-    // quadratic time.
+    // A dot belongs to one row, so do not search the dots of earlier rows, which would take quadratic time.
     let mut after = None;
     let from = gained.len();
     for dot in &change.superseded {

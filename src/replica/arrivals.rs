@@ -1,17 +1,16 @@
-//! Counts of the elements that came from other nodes (see rule 12 (late versions)).
+//! Counts the collection elements received from other nodes. See rule 12 (late versions).
 //!
-//! A command that has asked peers about a collection tells by them whether an element has arrived since, which these peers
-//! may have seen removed. Keys share a count only within a slot, so changes in other partitions never move it.
+//! A command that has queried peers about a collection uses these counts to detect an element that arrived afterwards, which
+//! those peers may have deleted. Keys share a count only within a hash slot, so other partitions never affect it.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::model::RowKey;
 use crate::ring::Token;
 
-/// A count is found by the upper bits of a token: those of its slot, and two more.
+/// The number of high token bits that select a counter: the 14 bits of the hash slot, plus two.
 const BITS: u32 = 16;
 
-/// The counts.
 pub struct Arrivals(Box<[AtomicU32]>);
 
 impl Arrivals {
@@ -19,7 +18,7 @@ impl Arrivals {
         Arrivals((0..1 << BITS).map(|_| AtomicU32::new(0)).collect())
     }
 
-    /// A row gains a version from elsewhere. Call it while its key is held, before the version can be read.
+    /// Records that a row received a version from another node. Call it with the key locked, before the version becomes readable.
     pub(super) fn note(&self, row: &[u8]) {
         if !RowKey::is_head(row)
             && let Some(count) = RowKey::token_of(row).and_then(|token| self.count(token))
@@ -28,7 +27,7 @@ impl Arrivals {
         }
     }
 
-    /// A number that changes whenever an element of one of these keys arrives.
+    /// Returns a number that changes whenever an element of one of these keys arrives from another node.
     pub fn mark(&self, keys: &[Token]) -> u32 {
         let counts = keys.iter().filter_map(|token| self.count(*token));
         counts.fold(0, |sum, count| {

@@ -1,8 +1,8 @@
-//! The audit: [checks](crate::base::invariant) that read stored rows back and compare them with what memory says of them.
+//! The audit: [invariant checks](crate::base::invariant) that read stored rows back and compare them with the in-memory state.
 //!
-//! It finds a wrong count or digest within a moment of the change that caused it, long before a restart or a comparison
-//! would. A turn reads a bounded number of rows, of the regions that have waited longest, so larger regions are left out.
-//! It reads without a lock and past the row cache, and so changes nothing that a command could notice.
+//! The audit finds a wrong count or digest soon after the change that caused it, long before a restart or anti-entropy would.
+//! Each run reads a bounded number of rows from the least recently audited regions, and skips larger regions. It reads without a
+//! lock and bypasses the row cache, so it does not affect commands.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -21,9 +21,9 @@ use crate::model::{Fault, RowKey};
 use crate::replica::read::row_bounds;
 use crate::storage::{Space, Ticket};
 
-/// A turn ends after this many rows, and leaves out a region that has more.
+/// An audit run ends after this many rows, and skips any region that has more.
 const MOST_ROWS: usize = 2_000;
-/// A row counts as one more for each this many bytes.
+/// Every this many bytes of a row count as one additional row towards [`MOST_ROWS`].
 const BYTES_PER_ROW: usize = 4 << 10;
 
 type Rows = Vec<(Bytes, Cell)>;
@@ -48,7 +48,7 @@ impl Replica {
         due.sort_unstable();
         let mut read = 0;
         for (_, region, version) in due {
-            // A store that cannot be read is reported by the commands that need it.
+            // Ignore read errors: the commands that need these rows report them.
             let Ok(rows) = self.read_back(region, &mut read) else {
                 return;
             };
@@ -65,7 +65,7 @@ impl Replica {
         }
     }
 
-    /// The stored rows of a region, unless they are too many. Adds their number to `read`.
+    /// Returns a region's stored rows, or `None` if there are too many. Adds their number to `read`.
     fn read_back(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
         let [from, to] = row_bounds(self.partitions, region);
         let (mut rows, mut weight) = (Vec::new(), 0);
@@ -181,8 +181,8 @@ impl Replica {
     }
 }
 
-/// What changes whenever a region's rows do. `None` while they are not what its state says: a reservation's work is not
-/// counted yet, and rows that a range tombstone hides are still stored.
+/// Returns a value that changes whenever a region's rows do. Returns `None` while the stored rows may legitimately differ from
+/// the in-memory state: during a reservation, or while the region has a range tombstone.
 fn version_of(state: &RegionState) -> Option<(u64, Ticket)> {
     (state.fence.is_none() && state.clear.is_none()).then_some((state.incarnation, state.last))
 }

@@ -1,5 +1,5 @@
-//! Clock notes: the dots that a region's clock gained with a batch. Opening a replica replays them
-//! on top of the regions' records.
+//! Clock notes: log entries that list the dots that a batch added to a region's clock. At startup they are replayed on top of the
+//! checkpointed clocks.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -11,7 +11,7 @@ use crate::causality::Dot;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::model::delta::{put_region, read_region};
 
-/// A note: which region gained which dots; nothing for none.
+/// Encodes the dots added to a region's clock. The result is empty if there are none.
 pub(super) fn note(region: Region, gained: &[Dot]) -> Bytes {
     if gained.is_empty() {
         return Bytes::new();
@@ -22,7 +22,7 @@ pub(super) fn note(region: Region, gained: &[Dot]) -> Bytes {
     })
 }
 
-/// A note without dots: all that the log had of the region before it is void.
+/// Encodes a clock note without dots, which cancels all earlier notes of the region.
 pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
@@ -30,7 +30,7 @@ pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
     out
 }
 
-/// Reads notes one after the other. One without dots voids those of its region before it.
+/// Decodes a sequence of clock notes. A note without dots cancels the earlier notes of its region.
 pub(super) fn read_notes(raw: Bytes, mut each: impl FnMut(Region, &[Dot])) -> Decoded<()> {
     let mut reader = Reader::new(raw);
     while reader.remaining() > 0 {

@@ -1,30 +1,30 @@
 //! The size of a region's data, which `max-data` bounds: its rows before compression.
 //!
-//! Unlike the size of the files it falls as soon as a key is deleted, and is equal on all replicas. A range tombstone hides elements
-//! whose size is unknown until they are purged. Meanwhile each hidden element is assumed to have the average size.
+//! Unlike the file size, the data size drops as soon as a key is deleted, and is equal on all replicas. The size of elements that
+//! a range tombstone hides is unknown until they are purged, so each is assumed to have the average size.
 
 use crate::base::kind::{Kind, RowRole};
 use crate::causality::{Cell, Payload};
 use crate::model::RowKey;
 
-/// About what a version takes beside its value: dot, stamp and lengths.
+/// The approximate overhead of a version: its dot, timestamp and length fields.
 const VERSION_BYTES: usize = 18;
 
-/// Sums over a region's rows, or a change of them.
+/// The size totals of a region's rows, or a change in those totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DataSize {
     /// Bytes of the visible head rows.
     head_bytes: i64,
-    /// Element rows, as the visible key summaries count them.
+    /// The number of visible element rows, according to the key summaries.
     visible_elements: i64,
-    /// Element rows in the store, hidden ones included.
+    /// The number of stored element rows, including those that range tombstones hide.
     stored_elements: i64,
-    /// Their bytes.
+    /// Bytes of the stored element rows.
     element_bytes: i64,
 }
 
 impl DataSize {
-    /// Counts the change of a head row's visible cell.
+    /// Accounts for a change in a head row's visible versions.
     #[inline]
     pub fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let (old, new) = (elements(before), elements(after));
@@ -32,7 +32,7 @@ impl DataSize {
         self.visible_elements += new - old;
     }
 
-    /// Counts the change of another row's stored cell.
+    /// Accounts for a change in an element row's stored versions.
     pub fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
         let Some((tag, _)) = RowKey::split(row).filter(|(tag, _)| counts(tag.role())) else {
@@ -44,7 +44,6 @@ impl DataSize {
         self.stored_elements += i64::from(before.is_empty()) - i64::from(after.is_empty());
     }
 
-    /// Applies a change.
     #[inline]
     pub fn add(&mut self, change: &DataSize) {
         self.head_bytes += change.head_bytes;
@@ -53,7 +52,7 @@ impl DataSize {
         self.element_bytes += change.element_bytes;
     }
 
-    /// No row is visible any more.
+    /// Resets the visible size to zero. Hidden elements stay counted as stored.
     pub fn hide_all(&mut self) {
         (self.head_bytes, self.visible_elements) = (0, 0);
     }
@@ -82,7 +81,7 @@ fn elements(head: &Cell) -> i64 {
     })
 }
 
-/// Tombstones do not count, since no eviction could remove them.
+/// Returns a row's size. Tombstones do not count, because eviction cannot remove them.
 #[inline]
 fn row_bytes(row: &[u8], cell: &Cell, elements: i64) -> i64 {
     let mut bytes = if elements > 0 { 2 * VERSION_BYTES } else { 0 };

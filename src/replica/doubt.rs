@@ -1,10 +1,9 @@
-//! Rule 6 (amnesia) at run time. If a peer or client names a dot of this node's actor that the node
-//! has not issued, its disk was rolled back or it has a twin. The request is refused, and the actor
-//! is doubted and issues no more dots. The node then takes a new actor and catches up.
+//! Enforces rule 6 (amnesia) at run time. If a peer or client sends a dot of this node's actor that the node has not issued, the
+//! disk was rolled back or another node uses the same actor id. The request is refused, and the actor is marked as doubted and
+//! issues no more dots. The node then takes a new actor id and catches up.
 //!
-//! No false alarms: a region's counter advances under its lock before a dot leaves the node, after
-//! an unclean stop it goes on above all that was ever allowed, and the dots of a former actor count
-//! as foreign.
+//! There are no false positives: a region's counter advances under its lock before a dot leaves the node, it resumes above all
+//! leased counters after an unclean stop, and the dots of a former actor count as foreign.
 
 use super::identity::Identity;
 use super::region::RegionState;
@@ -14,7 +13,8 @@ use crate::model::view::UNISSUED;
 use crate::model::{Delta, Fault};
 
 impl Identity {
-    /// Refuses what names an own dot that was not given, and doubts the actor. `names` looks under the region's lock.
+    /// Fails, and stops the actor from issuing dots, if `names` reports that a request contains a dot of this node that was never
+    /// issued. `names` runs under the region's lock.
     pub(super) fn refuse_unissued(
         &self,
         state: &RegionState,
@@ -30,7 +30,7 @@ impl Identity {
     }
 }
 
-/// Whether a delta names an own dot that was not given.
+/// Returns whether a delta contains a dot of this node that the node never issued.
 pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
     let unissued = |dot: &Dot| state.is_unissued(*dot);
     delta
@@ -47,13 +47,13 @@ pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
         })
 }
 
-/// Whether a peer's clock or clear names an unissued dot.
+/// Returns whether a peer's clock or range tombstone contains a dot of this node that the node never issued.
 pub(super) fn clock_names_unissued(state: &RegionState, peer: Known<'_>) -> bool {
     let has = |clock: &Clock| state.has_unissued(clock);
     has(peer.clock) || peer.clear.is_some_and(has)
 }
 
-/// Whether a peer's row, or its clock at the start of the sync, names an unissued dot.
+/// Returns whether a peer's row, or its clock at the start of the sync, contains a dot of this node that the node never issued.
 pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<'_>) -> bool {
     cell.versions()
         .iter()
@@ -61,7 +61,7 @@ pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<
         || clock_names_unissued(state, peer)
 }
 
-/// Whether a version names an unissued dot.
+/// Returns whether a version refers to a dot of this node that the node never issued.
 pub(super) fn version_names_unissued(state: &RegionState, version: &Version) -> bool {
     let unissued = |dot: Dot| state.is_unissued(dot);
     let seen_unissued = |seen: &Seen| {

@@ -1,13 +1,12 @@
-//! Hints for hinted handoff: deltas that a stand-in keeps for owners that are away (paper §4.6), in the order in which they came.
+//! Hints for hinted handoff: deltas that a stand-in keeps, in arrival order, for unreachable owners (Dynamo paper §4.6).
 //!
 //! ```text
-//! owner (8 bytes) · number (8 bytes)  →  moment in ms (8 bytes) · delta
+//! owner (8 bytes) · sequence number (8 bytes)  →  arrival time in ms (8 bytes) · delta
 //! ```
 //!
-//! A hint is stored in one submission with the rows that it changes here, and numbers are given in
-//! the order of submissions: a reader that has read up to a number has read all before it. How many
-//! there are is known without reading. Over the limit no hint is written, nor of a large delta; the
-//! rows are, and giving back whole regions delivers them.
+//! A hint is stored in the same batch as the local rows that it changes. Hints are numbered in commit order, so a reader that has
+//! reached a number has seen all earlier hints. Their counts are kept in memory. No hint is written for a large delta, or once
+//! the size limit is reached; the rows are still stored, and the handoff of whole regions delivers them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -27,26 +26,25 @@ use crate::model::{Delta, Fault};
 use crate::ring::partition::Partitions;
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
-/// The weight of the largest delta that becomes a hint.
+/// The maximum size in bytes of a delta that is kept as a hint.
 const LARGEST: usize = 1 << 20;
 
-/// What is kept for one owner.
+/// Statistics of the hints kept for one owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HintStats {
-    /// Hints.
     pub count: u64,
-    /// Bytes of them, as stored.
+    /// The stored size of the hints.
     pub bytes: u64,
-    /// When the oldest came, in milliseconds since the epoch; 0 if there is none.
+    /// The arrival time of the oldest hint, in milliseconds since the epoch; 0 if there is none.
     pub oldest_ms: u64,
-    /// Deltas for which none was written since the start, because there were too many.
+    /// The number of hints not written since startup because the size limit was reached.
     pub skipped: u64,
 }
 
-/// A hint as it was kept: its number, when it came (in milliseconds since the epoch), and what changed.
+/// A stored hint: its sequence number, arrival time in milliseconds since the epoch, and delta.
 pub type Hint = (u64, u64, Delta);
 
-/// A delta on its way to become a hint.
+/// An encoded hint that is not stored yet.
 pub(super) struct NewHint {
     owner: NodeId,
     partition: Partition,
@@ -65,7 +63,7 @@ pub struct Hints {
 struct Inner {
     owners: BTreeMap<NodeId, Queue>,
     bytes: u64,
-    /// Hints of each partition.
+    /// The number of hints in each partition.
     partitions: Vec<u64>,
 }
 
@@ -87,7 +85,7 @@ struct Entry {
 }
 
 impl NewHint {
-    /// None for a delta that is too large to be one row.
+    /// Encodes a hint. Returns `None` if the delta is too large for one row.
     pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> Option<NewHint> {
         let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
         if pieces.any(|piece| piece.large().is_some()) || delta.weight() > LARGEST {
@@ -139,14 +137,14 @@ impl Hints {
         })
     }
 
-    /// Keeps a hint for `owner` of a delta that this node made itself. May be called while the delta is told.
+    /// Stores a hint for `owner` with a delta that this node wrote itself. May be called from the replication callback.
     pub fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         self.submit([], &[], NewHint::new(owner, delta, now))
     }
 
-    /// Hints for `owner` in their order, after that of number `after`, until about `limit_bytes` of them are gathered: one
-    /// at least, if there is any. Reads the store.
+    /// Reads about `limit_bytes` of `owner`'s hints from the store, in order, starting after sequence number `after`. Returns at
+    /// least one hint if any remains.
     pub fn after(
         &self,
         owner: NodeId,
@@ -199,7 +197,7 @@ impl Hints {
         Ok(ticket)
     }
 
-    /// What is kept for each owner; one whose hints are all gone stays, with zeros.
+    /// Returns the hint statistics of each owner. An owner stays listed after all its hints are deleted.
     pub fn stats(&self) -> BTreeMap<NodeId, HintStats> {
         self.inner
             .lock()
@@ -209,7 +207,7 @@ impl Hints {
             .collect()
     }
 
-    /// Whether a hint is kept that changes something in this partition.
+    /// Returns whether any hint belongs to this partition.
     pub fn any_in(&self, partition: Partition) -> bool {
         self.inner
             .lock()
@@ -218,12 +216,12 @@ impl Hints {
             .is_some_and(|count| *count > 0)
     }
 
-    /// From now on no hint is written while there are so many bytes of them.
+    /// Sets the total size of hints at which no more are written.
     pub fn set_limit(&self, bytes: u64) {
         self.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Submits changes, and the hint with them if there is room for it.
+    /// Submits changes to storage, with the hint in the same batch unless hints have reached their size limit.
     pub(super) fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -233,7 +231,7 @@ impl Hints {
         let Some(hint) = hint else {
             return self.intake.submit(changes, note);
         };
-        // Held over the submission: numbers follow the order of submissions.
+        // Hold the lock while submitting, so that hint numbers follow commit order.
         let mut inner = self.inner.lock();
         if inner.bytes >= self.limit_bytes.load(Ordering::Relaxed) {
             inner.owners.entry(hint.owner).or_default().stats.skipped += 1;
@@ -264,7 +262,7 @@ impl Inner {
             .take(1)
             .for_each(|count| *count += 1);
         let queue = self.owners.entry(owner).or_default();
-        // Delivery goes on after the last number that it has read.
+        // Numbers must ascend, because delivery resumes after the last number that it read.
         check!(
             queue.entries.back().is_none_or(|last| last.number < number),
             "hint {number} for {owner} is out of order"
@@ -325,7 +323,7 @@ fn key_of(owner: NodeId, number: u64) -> Bytes {
     key.freeze()
 }
 
-/// The key after all of an owner's hints; empty, which means no end, for the last owner that can be.
+/// Returns the exclusive upper bound of an owner's hint keys. It is empty (unbounded) for the highest possible node id.
 fn end_of(owner: NodeId) -> Bytes {
     owner
         .0
@@ -348,7 +346,7 @@ fn read(raw: &[u8]) -> Decoded<(u64, Delta)> {
     Ok(hint)
 }
 
-/// When a hint came and which partition it is of, without reading all of it.
+/// Decodes only a hint's arrival time and partition.
 fn read_head(raw: &[u8]) -> Decoded<(u64, Partition)> {
     let mut reader = Reader::new(Bytes::copy_from_slice(raw.get(..11).unwrap_or(raw)));
     Ok((reader.u64()?, read_region(&mut reader)?.partition))

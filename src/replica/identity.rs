@@ -1,26 +1,27 @@
-//! The actor that issues this node's dots, and its lease on them: the durable mark says how far it may count.
+//! The actor id under which this node issues dots, and the dot lease that limits their counters. Both are stored in a small
+//! synced file, the *mark*.
 //!
-//! Dots are never given twice. All regions count on their own, below one ceiling that is on disk,
-//! synced, before the first dot under it is given. After an unclean stop every region goes on above
-//! the ceiling of its former life, so that dots which were given but not stored are not given
-//! again; unused ones stay a gap, never marked as seen. How far above is random: a disk that was
-//! set back knows nothing of the lives that began where it begins now, and the peers that it asks
-//! may not have heard yet of a dot that is still on its way. A peer that names a skipped dot
-//! therefore knows of such a forgotten life.
+//! No dot is issued twice. Each region has its own counter, and all stay below one ceiling, which is synced to disk before any
+//! dot that it allows is issued. After an unclean stop, every region resumes above the previous ceiling, so dots that were issued
+//! but not stored are not reused. Unused dots remain a gap and are never marked as seen. The distance above the ceiling is
+//! random: a rolled-back disk has no record of other incarnations that started from the same state, and their dots may still be
+//! in flight, unknown to the peers. A peer that sends a skipped dot therefore reveals such an incarnation.
 //!
-//! A node that may have lost data says so (see rule 6 (amnesia)). A directory whose mark does not
-//! fit (none beside rows, none where the cluster knows the node, another machine's fingerprint)
-//! gets a new actor, and the node is *amnesiac*: it counts in no quorum until it has caught up. So
-//! does one whose machine went down while not all was synced, though it keeps its actor: its rows
-//! may end too early. An actor of a former life is *unproven* until others were asked whether they
-//! know more of it; and whenever a peer or client names a dot of it that was not given here, it is
-//! *doubted*: its disk is behind, or it has a twin. An actor that is unproven or doubted gives no
-//! dots. A new one may be taken at any time.
+//! A node tracks whether it may have lost data. See rule 6 (amnesia).
 //!
-//! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
-//! while nobody looked (a damaged write-ahead log reads like one that a crash tore) is noticed at the next start.
+//! - An *amnesiac* node counts in no quorum until it has caught up. A node becomes amnesiac and takes a new actor if its mark has
+//!   another machine's fingerprint, or is missing although the store has rows or the cluster knows the node. After a machine
+//!   crash with unsynced writes, it becomes amnesiac but keeps its actor.
+//! - An actor reused after a restart is *unproven* until peers confirm that they know no later dot of it.
+//! - An actor is *doubted* once a peer or client sends one of its dots that this node did not issue: the disk is outdated, or
+//!   another node uses the same actor id.
 //!
-//! One ceiling for all regions is one small file in place of thousands of leases.
+//! An unproven or doubted actor issues no dots. The node may take a new actor at any time.
+//!
+//! A clean shutdown writes a final row, then a mark that refers to it. The next start thus detects if the end of the database was
+//! lost while the node was stopped; a damaged write-ahead log otherwise looks like one torn by a crash.
+//!
+//! All regions share one counter ceiling, so one small file replaces thousands of per-region leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,67 +38,68 @@ use crate::base::invariant::enforce;
 use crate::model::Fault;
 use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
-/// How many counters each lease allows every region. A busy region uses some hundred thousand a second.
+/// The number of dots that one lease allows each region. A busy region uses a few hundred thousand per second.
 const LEASE: u64 = 1 << 22;
 
-/// How many of 64 random bits are dropped to get the gap above the previous life's ceiling.
+/// After an unclean stop, dot counters skip a random 64-bit number shifted right by this many bits.
 const NEARNESS: u32 = 30;
 
-/// First byte of the mark.
+/// The format version, stored in the first byte of the mark file.
 const FORMAT: u8 = 2;
 
-/// The row that is written last, in [`Space::Node`]: the ceiling of the life that ends, which no other life had.
+/// The key in [`Space::Node`] of the final row of a clean shutdown. Its value is the dot lease's ceiling, which is unique to that
+/// incarnation.
 pub const LAST_KEY: &[u8] = b"last";
 
-/// The content of the durable mark.
+/// The persisted identity: actor id, dot lease and shutdown state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Mark {
     actor: ActorId,
-    /// No region has given a counter above it.
+    /// No region has issued a dot counter above this value.
     ceiling: u64,
-    /// No region goes on at or below it, whatever its clock says: a former life may have given more than was stored.
+    /// Every region resumes its dot counter above this value, because an earlier incarnation may have issued more dots than it
+    /// stored.
     floor: u64,
-    /// The node stopped in order: stored clocks say exactly how far each region counted.
+    /// Whether the node shut down cleanly, so that each region's stored dot counter is exact.
     clean: bool,
     fingerprint: Fingerprint,
     amnesiac: bool,
-    /// Which boot of its machine the node ran in; 0 if that is not known.
+    /// The machine's boot id while the node ran; 0 if unknown.
     boot: u128,
-    /// All that was acknowledged had been synced.
+    /// Whether every write was synced before it was acknowledged.
     synced: bool,
 }
 
-/// The facts at startup from which [`Identity::take_up`] decides.
+/// The startup conditions from which [`Identity::take_up`] chooses the actor and detects data loss.
 #[derive(Debug, Clone, Copy)]
 pub struct Circumstances {
-    /// The actor id to take if there is none to go on with; random.
+    /// A random actor id, used if the stored one cannot be reused.
     pub fresh: ActorId,
-    /// The store holds rows. Without a mark, they come from an unknown former life.
+    /// Whether the store holds rows. If the mark file is missing, their origin is unknown.
     pub has_rows: bool,
-    /// The cluster knows this node from a former life.
+    /// Whether the cluster already knows this node from an earlier run.
     pub returning: bool,
-    /// All that this life acknowledges will have been synced.
+    /// Whether every write will be synced before it is acknowledged.
     pub synced: bool,
 }
 
-/// One actor's time on this node.
+/// The state of the current actor, from startup or its creation until shutdown or its replacement.
 #[derive(Debug)]
 pub struct ActorIncarnation {
-    /// The issuer of this node's dots.
     pub actor: ActorId,
-    /// Counters go on after this, in every region.
+    /// Every region's dot counter resumes above this value.
     pub floor: u64,
     /// The inclusive range of counters skipped at startup; empty if the last is below the first.
     /// They were never issued, unless this disk was rolled back.
     pub skipped: (u64, u64),
-    /// Tells openings of the store apart: incarnations of regions begin with it.
+    /// A number unique to this opening of the store. It is the initial incarnation number of every region.
     pub nonce: u64,
     ceiling: AtomicU64,
     proven: AtomicBool,
     doubted: AtomicBool,
 }
 
-/// The issuer of this node's dots.
+/// This node's actor id, dot lease and data-loss status.
 pub struct Identity {
     store: Arc<dyn Store>,
     incarnation: ArcSwap<ActorIncarnation>,
@@ -106,14 +108,14 @@ pub struct Identity {
     continued: bool,
     amnesiac: AtomicBool,
     synced: AtomicBool,
-    /// Held while the mark is replaced, so that the newest is what stays.
+    /// Serializes writes of the mark file, so that an older state never overwrites a newer one.
     marking: Mutex<()>,
     /// Notified when the actor is proven or replaced.
     trusted: Notify,
 }
 
 impl Identity {
-    /// Takes up the identity of the store's mark, or a new one.
+    /// Resumes the stored identity, or creates a new one.
     pub(super) fn take_up(
         store: Arc<dyn Store>,
         given: Circumstances,
@@ -127,7 +129,7 @@ impl Identity {
             .map_or(Ok(()), |mark| check_end(&*store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
         let amnesiac = match (known, mark) {
-            (Some(mark), _) => mark.amnesiac || mark.may_have_lost_its_end(boot),
+            (Some(mark), _) => mark.amnesiac || mark.may_have_lost_unsynced_writes(boot),
             (None, Some(_)) => true,
             (None, None) => given.has_rows || given.returning,
         };
@@ -140,8 +142,8 @@ impl Identity {
             Some(mark) => (mark.actor, mark.ceiling.saturating_add(nonce >> NEARNESS)),
             None => (given.fresh, 0),
         };
-        // Stay above all former ceilings, even of other actors, so that no two lives write the same
-        // last row.
+        // Stay above all earlier ceilings, even of other actors, so that each incarnation writes a distinct final row at
+        // shutdown.
         let spent = mark.map_or(0, |mark| mark.ceiling).max(floor);
         let skipped = known
             .filter(|mark| !mark.clean)
@@ -170,42 +172,39 @@ impl Identity {
         Ok(identity)
     }
 
-    /// The life that gives dots now.
     pub(super) fn incarnation(&self) -> Guard<Arc<ActorIncarnation>> {
         self.incarnation.load()
     }
 
-    /// This node's actor id.
     pub fn actor(&self) -> ActorId {
         self.incarnation().actor
     }
 
-    /// Whether the actor that the node started with is that of a former life.
+    /// Returns whether the node reused the actor id of its previous run at startup.
     pub fn is_continued(&self) -> bool {
         self.continued
     }
 
-    /// Whether acknowledged writes may be missing here, or a twin may be issuing this node's dots.
-    /// Such a node counts in no quorum until it has caught up and [`Identity::recovered`] was
-    /// called.
+    /// Returns whether this node may have lost acknowledged writes, or another node may be using its actor id. Such a node counts
+    /// in no quorum until it has caught up and called [`Identity::recovered`].
     pub fn is_amnesiac(&self) -> bool {
         self.amnesiac.load(Ordering::Acquire) || self.incarnation().doubted.load(Ordering::Acquire)
     }
 
-    /// Whether the actor is new, or enough peers have confirmed that they know no unissued dot of
-    /// it. Until then no dots are issued.
+    /// Returns whether the actor is new, or enough peers have confirmed that they know no later dot of it. Until then no dots are
+    /// issued.
     pub fn is_proven(&self) -> bool {
         self.incarnation().proven.load(Ordering::Acquire)
     }
 
-    /// Whether a peer or client has named a dot that the actor has not issued. From then on no dots
-    /// are issued until [`Identity::take_actor`].
+    /// Returns whether a peer or client has sent a dot of this actor that it never issued. If so, no dots are issued until
+    /// [`Identity::take_actor`].
     pub fn is_doubted(&self) -> bool {
         self.incarnation().doubted.load(Ordering::Acquire)
     }
 
-    /// Marks the actor as proven: enough peers were synced with and none knew more of it, or the
-    /// node has no peers.
+    /// Allows the actor to issue dots. Call it once enough peers have confirmed that they know no later dot of it, or if there
+    /// are no peers.
     pub fn prove(&self) {
         self.incarnation().proven.store(true, Ordering::Release);
         self.trusted.notify_waiters();
@@ -222,19 +221,19 @@ impl Identity {
         }
     }
 
-    /// Records that an unissued dot of `actor` was named. Returns whether this newly puts the
-    /// current actor in doubt.
+    /// Records that a dot of `actor` was received that it never issued. Returns true only the first time, and only for the
+    /// current actor.
     pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let incarnation = self.incarnation();
         incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
     }
 
-    /// The counter up to which the lease on disk allows dots.
+    /// Returns the highest dot counter that the stored lease allows.
     pub(super) fn ceiling(&self) -> u64 {
         self.incarnation().ceiling.load(Ordering::Acquire)
     }
 
-    /// Refuses dots that `actor` may not give.
+    /// Fails unless `actor` may issue dots up to `counter`.
     pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let incarnation = self.incarnation();
         if incarnation.actor != actor {
@@ -257,8 +256,7 @@ impl Identity {
         }
     }
 
-    /// Extends the lease when `highest`, the farthest that any region has counted, comes near its end. Blocks on the
-    /// disk.
+    /// Extends the dot lease if `highest`, the highest counter of any region, is near its end. Blocks on the disk.
     pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.incarnation().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
@@ -269,9 +267,8 @@ impl Identity {
         }
     }
 
-    /// Switches for good to the actor `fresh`, an unused random id; regions follow when they are
-    /// next locked. A node that was amnesiac or doubted ends up amnesiac regardless of `amnesiac`.
-    /// Blocks on the disk.
+    /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. A node that
+    /// may have lost data stays amnesiac regardless of `amnesiac`. Blocks on the disk.
     pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.incarnation.load_full();
@@ -285,7 +282,7 @@ impl Identity {
             proven: AtomicBool::new(true),
             doubted: AtomicBool::new(false),
         };
-        // A new actor does not restore lost data, and a doubted actor implies such a loss.
+        // A new actor id does not restore lost data, so a node that may have lost some must still recover.
         let amnesiac = amnesiac || self.is_amnesiac();
         let mark = Mark {
             amnesiac,
@@ -298,7 +295,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Ends amnesia, durably: all acknowledged writes are here again. Blocks on the disk.
+    /// Durably records that the node has recovered all acknowledged writes. Blocks on the disk.
     pub fn recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
@@ -313,13 +310,13 @@ impl Identity {
         Ok(())
     }
 
-    /// Whether the mark says that nothing was ever acknowledged that had not been synced.
+    /// Returns whether the mark file states that every acknowledged write was synced.
     pub fn promises_synced(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Records in the mark that a machine crash may lose acknowledged writes. Call it before
-    /// acknowledging an unsynced write. Blocks on the disk.
+    /// Durably records that a machine crash may lose acknowledged writes. Call it before acknowledging an unsynced write. Blocks
+    /// on the disk.
     pub(super) fn expect_unsynced(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
@@ -336,7 +333,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Says in the mark that the node stopped in order. No dot may be given afterwards, no row written.
+    /// Durably records a clean shutdown. No dot may be issued and no row written afterwards.
     pub(super) fn retire(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
@@ -347,7 +344,7 @@ impl Identity {
 
     fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        // A life that began meanwhile has a higher ceiling.
+        // A concurrent switch to a new actor may already have set a higher ceiling.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
         self.store.set_mark(&Mark { ceiling, ..now }.write())?;
@@ -361,7 +358,7 @@ impl Identity {
     }
 
     fn mark(&self, incarnation: &ActorIncarnation, ceiling: u64) -> Mark {
-        // The next life starts above this ceiling, and would otherwise issue dots again.
+        // The next incarnation starts above this ceiling, so lowering it would reuse dots.
         enforce!(
             ceiling >= self.ceiling().max(incarnation.floor),
             "the dot lease falls to {ceiling}"
@@ -413,15 +410,15 @@ impl Mark {
         Ok(mark)
     }
 
-    /// Whether a machine crash may have lost acknowledged writes. Killing the process loses none:
-    /// the kernel still has them.
-    fn may_have_lost_its_end(&self, boot: u128) -> bool {
+    /// Returns whether a machine crash may have lost acknowledged writes. Killing the process loses none: the kernel still has
+    /// them.
+    fn may_have_lost_unsynced_writes(&self, boot: u128) -> bool {
         let same_boot = self.boot != 0 && self.boot == boot;
         !self.clean && !self.synced && !same_boot
     }
 }
 
-/// The reason for this node's amnesia, for the operator.
+/// Returns a log message that explains why this node may have lost data.
 fn why_amnesiac(
     mark: Option<Mark>,
     known: Option<Mark>,
@@ -429,7 +426,7 @@ fn why_amnesiac(
     boot: u128,
 ) -> &'static str {
     match known {
-        Some(mark) if mark.may_have_lost_its_end(boot) => {
+        Some(mark) if mark.may_have_lost_unsynced_writes(boot) => {
             "the machine may have gone down before all was synced: this node catches up with the others first"
         }
         Some(_) => {
@@ -447,7 +444,7 @@ fn why_amnesiac(
     }
 }
 
-/// Whether the database ends as it did when the mark was written.
+/// Fails if the final row of the last clean shutdown is missing or outdated.
 fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     match store.get(Space::Node, LAST_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
@@ -476,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_of_the_database_that_was_lost_while_nobody_looked_is_noticed() {
+    fn writes_lost_after_a_clean_shutdown_are_detected_at_startup() {
         let store = Arc::new(MemoryStore::default());
         let incarnation = |fresh| Identity::take_up(store.clone(), given(fresh));
         incarnation(1).unwrap().retire().unwrap();
@@ -504,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_process_that_had_not_caught_up_says_so_and_blames_no_machine() {
+    fn data_loss_warning_reports_no_machine_crash_if_the_boot_id_is_unchanged() {
         let store = Arc::new(MemoryStore::default());
         let first = Identity::take_up(store.clone(), given(1)).unwrap();
         first.take_actor(ActorId(2), true).unwrap();
@@ -519,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_unclean_stop_no_end_is_expected() {
+    fn unclean_restart_keeps_the_actor_id_and_skips_all_leased_dots() {
         let store = Arc::new(MemoryStore::default());
         Identity::take_up(store.clone(), given(1)).unwrap();
         let next = Identity::take_up(store.clone(), given(2)).unwrap();
@@ -527,10 +524,10 @@ mod tests {
         assert!(next.incarnation().floor >= LEASE);
     }
 
-    /// A dot of the forgotten life may still be in flight, unknown to all peers. So counters resume at a random
-    /// distance.
+    /// After a disk rollback, a dot of the lost incarnation may still be in flight, unknown to all peers. Counters therefore skip
+    /// a random distance.
     #[test]
-    fn lives_that_begin_from_one_state_of_the_disk_give_no_dot_twice() {
+    fn restarts_from_the_same_disk_snapshot_use_disjoint_dot_ranges() {
         let store = Arc::new(MemoryStore::default());
         Identity::take_up(store.clone(), given(1)).unwrap();
         let before = store.snapshot();

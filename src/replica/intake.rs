@@ -1,10 +1,9 @@
 //! Which changes a replica accepts: none after a failed commit, and fewer when the disk is nearly
 //! full.
 //!
-//! A commit that failed leaves in memory what the store does not have, and may never have. From
-//! then on nothing that memory alone knows is served: point reads go to the store for rows that
-//! were on their way (see the row cache), a region whose clear was on its way is not read, and
-//! clocks, trees and counts are withheld. Only opening the store again ends that.
+//! A failed commit leaves changes in memory that may never reach the store. From then on only stored data is served: point reads
+//! of uncommitted rows go to the store, a region with an uncommitted range tombstone cannot be read, and clocks, trees and counts
+//! are withheld. This lasts until the store is reopened.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,17 +16,15 @@ use crate::model::draft::Changed;
 use crate::model::{Fault, Visible};
 use crate::storage::{Change, Committer, StoreError, Ticket};
 
-/// Which changes a replica takes in, as far as there is room for them.
+/// Which changes a replica accepts, depending on its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Intake {
-    /// All.
     #[default]
     All,
-    /// All changes for the time being, so that peers can take over before any is refused.
+    /// Still accepts all changes, but reports itself unhealthy so that peers take over before any is refused.
     Leaving,
-    /// Removals, and peers' deltas so that this replica does not fall behind.
+    /// Accepts only deletions and, so that this replica does not fall behind, peers' deltas.
     Removals,
-    /// None.
     Nothing,
 }
 
@@ -36,9 +33,9 @@ pub struct IntakeGate {
     committer: Committer,
     /// The node has stopped and may issue no more dots.
     retired: AtomicBool,
-    /// What is accepted, if not everything, and why.
+    /// The current restriction on changes, if any, and its reason.
     limit: ArcSwapOption<(Intake, String)>,
-    /// Whether there has ever been a limit. Each write looks twice, and this is far cheaper to read.
+    /// Whether `limit` was ever set. Each write checks the limit twice, and this flag is far cheaper to read.
     was_limited: AtomicBool,
 }
 
@@ -57,7 +54,7 @@ impl IntakeGate {
         self.retired.store(true, Ordering::Relaxed);
     }
 
-    /// Queues changes and their clock note. Checking the intake first is up to the caller.
+    /// Queues changes and their clock note for commit. The caller must first check that changes are accepted.
     pub(super) fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -68,7 +65,7 @@ impl IntakeGate {
             .map_err(|error: StoreError| Fault::Store(error.to_string()))
     }
 
-    /// The ticket of the latest submission.
+    /// Returns the commit ticket of the most recently queued change.
     pub(super) fn last_submitted(&self) -> Ticket {
         self.committer.last()
     }
@@ -82,12 +79,12 @@ impl IntakeGate {
             .store((intake != Intake::All).then(|| Arc::new((intake, why))));
     }
 
-    /// Whether changes that need `least` are taken in now.
+    /// Returns whether the current intake level is at least as permissive as `least`.
     pub fn takes(&self, least: Intake) -> bool {
         self.check_takes(least).is_ok()
     }
 
-    /// Refuses unless every change is taken in, and will be.
+    /// Fails if the replica refuses any changes, or is about to.
     pub fn check_healthy(&self) -> Result<(), Fault> {
         self.check_takes(Intake::All)
     }
@@ -115,7 +112,7 @@ impl IntakeGate {
         was_limited.then(|| self.limit.load_full()).flatten()
     }
 
-    /// Refuses a change that needs `least`.
+    /// Fails if the current intake level is more restrictive than `least`.
     #[inline]
     pub fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;
@@ -125,7 +122,7 @@ impl IntakeGate {
         }
     }
 
-    /// Refuses what a command changed, unless it may be taken in.
+    /// Fails if disk space is low and a command's changes are not all deletions.
     pub(super) fn check_changed(&self, changed: &SmallVec<[Changed; 1]>) -> Result<(), Fault> {
         let gone = |changed: &Changed| Visible::of(changed.after.versions(), 0).is_none();
         match self.limit() {
@@ -136,7 +133,7 @@ impl IntakeGate {
         }
     }
 
-    /// Refuses a region of which the store lacks a clear that memory has.
+    /// Fails if the region's range tombstone is only in memory and cannot be committed any more.
     #[inline]
     pub(super) fn check_stored(&self, state: &RegionState) -> Result<(), Fault> {
         let unsaved = state

@@ -25,9 +25,9 @@ const INTENTS: &[u8] = b"stepi";
 /// Why an intent or a fence was not accepted.
 #[derive(Debug)]
 pub enum Rejection {
-    /// These later terms are known.
+    /// The sender was deposed: this replica knows these later terms.
     Deposed(Vec<(Partition, Term)>),
-    /// The store takes no writes.
+    /// The store refuses writes.
     Fault(Fault),
 }
 
@@ -41,7 +41,7 @@ pub struct IntentLog {
 
 #[derive(Default)]
 struct State {
-    /// Each with the number of its record.
+    /// Each intent with the number of its stored record.
     intents: BTreeMap<Part, (u64, Arc<Intent>)>,
     fences: BTreeMap<Region, Fence>,
     free: BTreeSet<u64>,
@@ -83,14 +83,15 @@ impl IntentLog {
 
     /// Stores a coordinator's intent, unless a later term is known for one of its parts.
     pub fn accept(&self, intent: Arc<Intent>) -> Result<Ticket, Rejection> {
-        // A successor reads the intents after its grant, under this lock: so it sees this one, or this sees its term.
+        // A new coordinator reads the intents under this lock after its term is granted. So either it sees this intent, or the
+        // check below sees its term.
         let mut state = self.state.lock();
         self.check_terms(intent.terms())?;
         self.store(&mut state, [intent], Vec::new())
             .map_err(Rejection::Fault)
     }
 
-    /// Stores a coordinator's fences with the intents that they keep, unless a later term is known.
+    /// Stores a new coordinator's fences and the intents that they accept, unless a later term is known.
     pub fn accept_fences(
         &self,
         fences: Vec<(Region, Fence)>,
@@ -106,7 +107,7 @@ impl IntentLog {
             .map_err(Rejection::Fault)
     }
 
-    /// Adds what another replica has accepted.
+    /// Stores fences and intents copied from another replica.
     pub fn merge(
         &self,
         fences: Vec<(Region, Fence)>,
@@ -135,7 +136,6 @@ impl IntentLog {
         Ok(true)
     }
 
-    /// The intent with this id.
     pub fn get(&self, id: &Part) -> Option<Arc<Intent>> {
         self.state
             .lock()
@@ -144,7 +144,6 @@ impl IntentLog {
             .map(|(_, intent)| intent.clone())
     }
 
-    /// All intents.
     pub fn all(&self) -> Vec<Arc<Intent>> {
         self.state
             .lock()
@@ -154,7 +153,8 @@ impl IntentLog {
             .collect()
     }
 
-    /// The fences of some regions, and the intents with a fenced part in one, at one moment.
+    /// Returns a consistent snapshot of the selected regions' fences, and of the intents that have a fenced part in those
+    /// regions.
     pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state
@@ -176,7 +176,7 @@ impl IntentLog {
         )
     }
 
-    /// The latest fence of a region that this replica has.
+    /// Returns the region's latest locally stored fence.
     pub fn fence(&self, region: Region) -> Option<Fence> {
         self.state.lock().fences.get(&region).cloned()
     }
@@ -200,7 +200,7 @@ impl IntentLog {
         }
     }
 
-    /// Intents come first, so that no crash leaves a fence without the intents that it keeps.
+    /// Stores intents before fences, so that a crash cannot leave a fence without the intents that it accepts.
     fn store(
         &self,
         state: &mut State,

@@ -1,4 +1,4 @@
-//! What this node holds: regions with their clocks, Merkle trees and counts, and the apply path through which rows change.
+//! This node's data: regions with their clocks, Merkle trees and counts, and the apply path through which rows change.
 //!
 //! ```text
 //! update (a command's draft) ┐
@@ -11,10 +11,10 @@
 //! what must survive waits for the [`Commit`]'s ticket. So the order of commits is the order of changes, and a
 //! connection's commands may follow each other without waiting for the disk.
 //!
-//! A point read that misses the row cache goes to the store in the caller's thread: a few microseconds as long as
-//! the engine has the block. Writes never do: the committer has its own thread.
+//! A point read that misses the row cache reads the store on the caller's thread, which takes a few microseconds if the block is
+//! cached. Writes reach the store on the committer's own thread.
 //!
-//! Deliberately absent: peers, quorums, liveness. A replica does what it is told and knows nothing of others.
+//! This module knows nothing about peers, quorums or liveness.
 
 mod apply;
 mod arrivals;
@@ -98,17 +98,17 @@ use self::sync::proof::MissedRows;
 pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::pulling::Pulling;
 pub use self::sync::range_digests::{
-    Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings, rows_said,
+    Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings,
+    described_row_count,
 };
 pub use self::sync::region_snapshot::Snapshot;
 pub use self::sync::weight::{ROW_COST, weigh};
 pub use self::tap::{Tap, TapError, Taps};
 pub use self::terms::{TERM_KEYS, TermTable};
 
-/// This node's data: rows, and the parts that guard and observe their changes.
+/// This node's rows, and the components that guard and observe their changes.
 ///
-/// Each part keeps its state private to its module. Methods of `Replica` itself read or change
-/// rows, which takes several parts at once.
+/// Each component keeps its state private. The methods of `Replica` combine several components to read or change rows.
 pub struct Replica {
     store: Arc<dyn Store>,
     committer: Committer,
@@ -136,117 +136,106 @@ pub struct Replica {
     new_siblings: NewSiblings,
 }
 
-/// A change that is in memory and on its way to the disk.
+/// A change that is applied in memory and queued for the disk.
 #[derive(Debug, Clone)]
 pub struct Commit<S> {
-    /// The last dot that it gave.
+    /// The last dot that the change issued.
     pub last: Dot,
-    /// Wait for it with [`Committer::wait`].
+    /// Pass this to [`Committer::wait`] to wait until the change is stored.
     pub ticket: Ticket,
     /// The result of the `replicate` callback, if there was one.
     pub replicated: Option<S>,
-    /// The command looked at what was there before it decided: versions that it did not see matter.
+    /// Whether the command depended on data that it read, so that unseen versions are conflicts.
     pub conditional: bool,
-    /// It ended counters' shares: what they had added up to is known to this command only.
+    /// Whether the command replaced counter shares, whose totals only this command has seen.
     pub took_sums: bool,
 }
 
-/// What became of a peer's delta.
+/// The result of applying a peer's delta.
 #[derive(Debug, Clone)]
 pub struct Applied {
-    /// Wait for it with [`Committer::wait`], also where all was known already.
+    /// Pass this to [`Committer::wait`] to wait until the delta is stored, even if it was a duplicate.
     pub ticket: Ticket,
-    /// Rows whose earlier change has not arrived, and that still hold what it may have replaced: to be fetched from the sender
-    /// at once (see rule 11 (missed updates)).
+    /// Rows that missed an earlier update and may still hold a version that it replaced. They must be fetched from the sender
+    /// immediately. See rule 11 (missed updates).
     pub missed_updates: Vec<bytes::Bytes>,
-    /// Some row of a conditional delta shows something that its command had not seen (see rule 7 (terms)).
+    /// Whether a row of a conditional delta has a version that its command had not seen. See rule 7 (terms).
     pub conflict: bool,
 }
 
 impl Replica {
-    /// The division of hash slots into partitions.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }
 
-    /// The group commit queue.
     pub fn committer(&self) -> &Committer {
         &self.committer
     }
 
-    /// Where rows are kept.
     pub fn store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// The actor that issues this node's dots, and whether it can be trusted.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Decides which changes are accepted.
     pub fn intake(&self) -> &IntakeGate {
         &self.intake
     }
 
-    /// The latest known term of each partition.
     pub fn terms(&self) -> &TermTable {
         &self.terms
     }
 
-    /// The accepted intents and fences.
     pub fn intents(&self) -> &IntentLog {
         &self.intents
     }
 
-    /// The hints kept for unreachable owners.
     pub fn hints(&self) -> &Hints {
         &self.hints
     }
 
-    /// What is known to be damaged here.
+    /// Returns the register of damaged parts of the store.
     pub fn damage(&self) -> &Damage {
         self.pages.damage()
     }
 
-    /// Where large values are kept.
+    /// Returns the storage for large values.
     pub fn pages(&self) -> &Arc<Pages> {
         &self.pages
     }
 
-    /// The keys that work holds for long.
     pub fn long_work(&self) -> &LongWork {
         &self.long_work
     }
 
-    /// Whether getting at these keys would take more than a moment. May wait for that moment.
+    /// Returns whether accessing these keys would have to wait for a slow operation. May itself block briefly.
     pub fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.knows(region) && self.regions.is_held(region, keys)
     }
 
-    /// The counts of elements that came from other nodes.
     pub fn arrivals(&self) -> &Arrivals {
         &self.arrivals
     }
 
-    /// The taps that note changed keys for followers.
+    /// Returns the registry of taps, which record changed keys for Redis replicas.
     pub fn taps(&self) -> &Taps {
         &self.taps
     }
 
-    /// The keys that have just gained siblings.
     pub fn new_siblings(&self) -> &NewSiblings {
         &self.new_siblings
     }
 
-    /// Changes when commits are synced. A policy weaker than the mark promises takes effect at the
-    /// next [`Replica::tend`].
+    /// Changes the fsync policy. A weaker policy must first be recorded on disk, so it may take effect only at the next
+    /// [`Replica::tend`].
     pub fn set_sync_policy(&self, policy: SyncPolicy) {
         self.policy.set(policy);
     }
 
-    /// Applies a waiting sync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the
-    /// disk. Call it a few times a second.
+    /// Applies a pending fsync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the disk.
+    /// Call it a few times a second.
     pub fn tend(&self) -> Result<(), StoreError> {
         self.row_cache.free_garbage();
         self.policy.tend()?;
@@ -261,32 +250,28 @@ impl Replica {
         Ok(())
     }
 
-    /// The row cache, with the settings that commands read through it.
     pub fn row_cache(&self) -> &RowCache {
         &self.row_cache
     }
 
-    /// When and how often keys were used.
     pub fn access_stats(&self) -> &AccessStats {
         self.row_cache.access_stats()
     }
 
-    /// What a row adds to the digest of its key.
+    /// Returns a row's contribution to the digest of its key.
     pub fn row_hash(&self, row: &[u8], cell: &Cell) -> u128 {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    /// The actor that issues this node's dots.
     pub fn actor(&self) -> ActorId {
         self.identity.actor()
     }
 
-    /// The key and cluster id that authenticate clients' contexts.
+    /// Returns the key and cluster id that authenticate clients' causal contexts.
     pub fn sealer(&self) -> &Sealer {
         &self.sealer
     }
 
-    /// Reads rows of a region.
     pub fn view<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> T {
         let read =
             |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
@@ -296,8 +281,8 @@ impl Replica {
         }
     }
 
-    /// Like [`Replica::view`], for a command: `read` may be started over. It is when it is long, and between the turns in
-    /// which the rows of a large collection are counted for the first read by rank.
+    /// Like [`Replica::view`], but `read` may be restarted: if it runs long, and after each batch of counting a large collection
+    /// for its first access by rank.
     pub fn view_keys<T>(
         &self,
         (region, demand): (Region, Demand),
@@ -325,9 +310,9 @@ impl Replica {
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> (T, bool) {
-        state.ranks.borrow_mut().count_in_turns(true);
+        state.ranks.borrow_mut().count_in_batches(true);
         let answer = self.read_locked(state, read);
-        (answer, state.ranks.borrow_mut().count_in_turns(false))
+        (answer, state.ranks.borrow_mut().count_in_batches(false))
     }
 
     fn read_locked<T>(&self, state: &RegionState, read: impl FnOnce(&mut dyn RowSource) -> T) -> T {
@@ -337,10 +322,9 @@ impl Replica {
         }
     }
 
-    /// Runs `change` over a draft of a region and commits what it changed. An error of its own
-    /// drops the draft. `replicate`, if given, is called with the delta before the region's lock is
-    /// released: so peers are told in the order of changes. It also learns whether the change is
-    /// conditional, and may hand the delta back for conflict resolution.
+    /// Runs `change` over a draft of a region and commits the result, unless `change` fails. `replicate` receives the delta and
+    /// whether it is conditional. It runs before the region's lock is released, so peers receive changes in order, and it may
+    /// return the delta for conflict resolution.
     pub fn update<T, S, E: From<Fault>>(
         &self,
         region: Region,
@@ -353,8 +337,8 @@ impl Replica {
         self.update_keys((region, Demand::WHOLE), now, || Ok(()), once, replicate)
     }
 
-    /// Like [`Replica::update`], for a command: `change` may be started over, and only its last draft counts. `admit` may
-    /// refuse it whenever it has just got its keys.
+    /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `admit` runs each time the
+    /// keys are acquired, and may refuse the command.
     pub fn update_keys<T, S, E: From<Fault>>(
         &self,
         (region, demand): (Region, Demand),
@@ -393,7 +377,7 @@ impl Replica {
         })
     }
 
-    /// Commits the rows of a draft, which has given the dots up to `counter`.
+    /// Commits the rows of a draft that has used the dots up to `counter`.
     #[inline]
     fn commit<S>(
         &self,
@@ -421,8 +405,8 @@ impl Replica {
         })
     }
 
-    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB). With
-    /// `issues_dot` the clear gets a [dot](Delta::dot_of_clear).
+    /// Deletes all data of a region for `FLUSHDB`, by writing its clock as a range tombstone, and passes the delta to
+    /// `replicate`. With `issues_dot` the tombstone gets its own [dot](Delta::dot_of_clear).
     pub fn clear<S>(
         &self,
         region: Region,
@@ -462,13 +446,13 @@ impl Replica {
         )))
     }
 
-    /// Applies a peer's delta: idempotent, in any order. If its command is `conditional`, looks for what that had not seen.
+    /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. If the command was `conditional`, also checks
+    /// for versions that it had not seen.
     pub fn apply(&self, delta: &Delta, now: u64, conditional: bool) -> Result<Applied, Fault> {
         self.apply_and(delta, now, conditional, None)
     }
 
-    /// Applies a delta for an `owner` that is away, and keeps it as a hint for that owner: in one submission. See
-    /// [`Replica::apply`].
+    /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.
     pub fn keep(
         &self,
         owner: NodeId,
@@ -479,7 +463,7 @@ impl Replica {
         self.apply_and(delta, now, conditional, NewHint::new(owner, delta, now))
     }
 
-    /// Applies deltas of one region in order, under one lock. With each stands whether it is conditional.
+    /// Applies deltas of one region in order, under one lock. Each delta is paired with whether it is conditional.
     pub fn apply_all<'d>(
         &self,
         region: Region,
@@ -505,7 +489,7 @@ impl Replica {
         self.receive(&mut state, delta, now, conditional, hint)
     }
 
-    /// The region's lock, or a reservation if one of these deltas is long.
+    /// Locks the region, or reserves the deltas' keys if one delta has many rows.
     fn access_for<'d>(
         &self,
         region: Region,
@@ -534,7 +518,7 @@ impl Replica {
         )
     }
 
-    /// Applies a delta to the state that [`Replica::access_for`] gave.
+    /// Applies a delta to the state returned by [`Replica::access_for`].
     fn receive(
         &self,
         state: &mut RegionState,
@@ -550,7 +534,6 @@ impl Replica {
             .apply_locked(state, delta, conditional.then_some(now), hint)
     }
 
-    /// A copy of a region's clock.
     pub fn clock(&self, region: Region) -> Clock {
         self.regions
             .existing(region)
@@ -558,10 +541,10 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Whether the effect of `dot` is here.
+    /// Returns whether the region's clock contains `dot`.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.regions.existing_beside(region).is_some_and(|state| {
-            // A question about an unissued own dot puts the actor in doubt. The answer is no either
+            // A query for a dot that this node never issued under its own actor id reveals data loss. The result is false either
             // way.
             let _ = self
                 .identity
@@ -570,7 +553,7 @@ impl Replica {
         })
     }
 
-    /// The ticket of a region's latest change.
+    /// Returns the commit ticket of a region's latest change.
     pub fn submitted(&self, region: Region) -> Ticket {
         self.regions
             .existing_beside(region)
@@ -578,7 +561,7 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// The tally of a region.
+    /// Returns a region's key counts.
     pub fn tally(&self, region: Region) -> Tally {
         self.regions
             .existing_beside(region)
@@ -586,7 +569,7 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// The number and sum of a region's deadlines.
+    /// Returns the number of expiring keys in a region, and the sum of their deadlines.
     pub fn ends(&self, region: Region) -> ExpirySum {
         self.regions
             .existing_beside(region)
@@ -594,12 +577,12 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// The regions that have ever held something.
+    /// Returns the regions that have ever been used.
     pub fn regions(&self) -> impl Iterator<Item = Region> + '_ {
         self.regions.all()
     }
 
-    /// Whether a region lies within this node's databases and partitions. Validates peers' input.
+    /// Returns whether a region lies within this node's databases and partitions. Validates peers' input.
     pub fn knows(&self, region: Region) -> bool {
         self.regions.knows(region)
     }
@@ -608,12 +591,12 @@ impl Replica {
     /// work.
     pub async fn keep_up(&self) {
         while self.is_behind() {
-            // The next change reports a failure.
+            // Ignore a commit failure here: the next write reports it.
             let _ = self.committer.wait(self.committer.last()).await;
         }
     }
 
-    /// Whether [`Replica::keep_up`] would wait.
+    /// Returns whether [`Replica::keep_up`] would wait.
     pub fn is_behind(&self) -> bool {
         self.committer.over_limit() && !self.committer.has_failed()
     }
@@ -635,7 +618,7 @@ impl From<StoreError> for Fault {
     }
 }
 
-/// The rows of a region that was never written, or why they cannot be read.
+/// A row source that is empty, for a region that was never written, or that fails every read with the given error.
 struct Unread(Result<(), Fault>);
 
 impl RowSource for Unread {

@@ -13,12 +13,12 @@ const MOST_NEW_SIBLINGS: usize = 1_000;
 pub struct NewSiblings(Mutex<Vec<(Region, Bytes)>>);
 
 impl NewSiblings {
-    /// Takes the rows noted since the last call.
+    /// Removes and returns the rows recorded since the last call.
     pub fn take(&self) -> Vec<(Region, Bytes)> {
         std::mem::take(&mut *self.0.lock())
     }
 
-    /// Notes a head row, unless the list is full.
+    /// Records a head row, unless the list is full.
     pub fn note(&self, region: Region, row: &Bytes) {
         let mut rows = self.0.lock();
         if rows.len() < MOST_NEW_SIBLINGS {

@@ -1,5 +1,4 @@
-//! What client-side caching needs of a replica: which rows change, and which keys change by time alone. Without an observer, a
-//! change pays for one load of a flag.
+//! Reports row changes to an observer, for client-side caching. Without an observer, a change costs one extra load of a flag.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,16 +14,15 @@ use crate::causality::Cell;
 /// A row's key, and its cell before and after a change.
 pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
 
-/// Sees the changes of the clients' databases. It is called while their keys are held, so a read that begins later sees the change.
+/// Observes changes to client databases. It is called while the keys are locked, so any later read sees the change.
 pub trait RowObserver: Send + Sync {
-    /// Rows of a region are about to gain or lose versions.
+    /// Called before rows of a region gain or lose versions.
     fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
 
-    /// A region is about to be cleared or dropped.
+    /// Called before a region is flushed or dropped.
     fn region_changes(&self, region: Region);
 }
 
-/// A replica's observer, if it has one.
 #[derive(Default)]
 pub(super) struct ObserverSlot {
     is_set: AtomicBool,
@@ -42,7 +40,7 @@ impl ObserverSlot {
     #[cold]
     fn show_rows(&self, region: Region, updates: &[RowUpdate]) {
         if let Some(observer) = self.of(region) {
-            // Purges and repairs of pages store a row with the versions that it had.
+            // Skip purges and page repairs, which rewrite a row without changing its versions.
             let changed = updates
                 .iter()
                 .filter(|it| !it.before.dots().eq(it.after.dots()));
@@ -66,7 +64,6 @@ impl ObserverSlot {
 }
 
 impl Replica {
-    /// Sets or removes the observer.
     pub fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
         let mut slot = self.observer.observer.write();
         self.observer

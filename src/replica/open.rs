@@ -1,5 +1,5 @@
-//! Opening a replica: identity first, then clocks (records and the notes after them), then a scan of all rows that
-//! rebuilds Merkle trees and counts. The scan costs about half a microsecond a row.
+//! Opens a replica: loads the identity, then the clocks (checkpoints and later log entries), then scans all rows to rebuild
+//! Merkle trees and counts. The scan takes about half a microsecond per row.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,47 +27,44 @@ use crate::model::{Fault, RowKey, RowSource, TextSizes};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
 
-/// Records that a checkpoint has committed at once: clocks may be large.
+/// The number of region records that a checkpoint commits per batch. It is small because clocks may be large.
 const RECORDS_AT_ONCE: usize = 16;
 
-/// After so many rows the scan looks whether the expiry indexes have grown too large.
+/// The startup scan checks the size of the expiry indexes after every this many rows.
 const ROWS_UNTIL_SPILL: u64 = 1 << 16;
 
-/// What a replica is opened with.
 #[derive(Clone)]
 pub struct Options {
-    /// How many databases there are for clients, 1 to 255.
+    /// The number of client databases, 1 to 255.
     pub databases: u16,
     /// The division of hash slots into partitions.
     pub partitions: Partitions,
-    /// Bytes for the row cache.
+    /// The capacity of the row cache.
     pub cache_bytes: u64,
-    /// The key and cluster id that authenticate clients' contexts.
+    /// The key and cluster id that authenticate clients' causal contexts.
     pub sealer: Sealer,
-    /// Keys the hashes of Merkle trees: the same on all nodes of a cluster.
+    /// The seed of the Merkle tree hashes; the same on all nodes of a cluster.
     pub hash_seed: u64,
-    /// The actor id to take if this directory has none to go on with; random, and another one at each opening.
+    /// The actor id to use if the stored one cannot be reused. It must be random and differ at each start.
     pub fresh_actor: ActorId,
-    /// The cluster knows this node from a former life: if nothing is here, it has been lost.
+    /// Whether the cluster already knows this node, so that an empty store means data loss.
     pub returning: bool,
-    /// How far ahead of the wall clock a peer's stamp may lie and be learned from, in milliseconds.
+    /// A peer's timestamp advances the local hybrid clock only if it is at most this far ahead of the wall clock.
     pub max_skew_ms: u64,
-    /// When what is committed is synced.
+    /// When commits are synced to disk.
     pub sync: SyncPolicy,
-    /// The sizes at which values change their form.
+    /// The size thresholds at which values move into pages and blobs.
     pub text_sizes: TextSizes,
 }
 
-/// Why a replica could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaOpenError {
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A database that holds keys is beyond those that there are to be.
+    /// The store has data in a database beyond the configured number of databases.
     #[error("database {0} holds keys: 'databases' must be at least {next}", next = u16::from(*.0) + 1)]
     Database(u8),
-    /// Stored rows or clocks make no sense.
+    /// Stored rows or clocks are invalid.
     #[error("the data directory is damaged: {0}")]
     Damaged(String),
 }
@@ -79,7 +76,6 @@ impl From<Fault> for ReplicaOpenError {
 }
 
 impl Replica {
-    /// Opens what `store` holds.
     pub fn open(store: Arc<dyn Store>, options: Options) -> Result<Replica, ReplicaOpenError> {
         let has_rows = !store.range(Space::Data, &[], &[], 1)?.is_empty();
         let given = Circumstances {
@@ -177,7 +173,7 @@ impl Replica {
         Ok(())
     }
 
-    /// What the notes say that clocks gained since their records were written, or since the region was forgotten.
+    /// Replays the clock notes. Returns the dots that each region gained since it was last checkpointed or dropped.
     fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
         let mut noted = BTreeMap::<Region, Clock>::new();
         let mut damage = None;
@@ -245,12 +241,12 @@ impl Replica {
         if let Some(fault) = fault {
             return Err(fault.into());
         }
-        // Stamps never repeat, even if the wall clock has been set back since.
+        // Timestamps must not repeat, even if the wall clock was set back.
         self.stamps.resume_after(latest);
         Ok(())
     }
 
-    /// Takes a stored row into tree and counts; answers its latest stamp.
+    /// Adds a stored row to the Merkle tree and counts. Returns its latest timestamp.
     fn scan_row(&self, row: &[u8], raw: &[u8]) -> Result<Stamp, Fault> {
         let odd = || Fault::Store("a stored row lies outside of this configuration".into());
         let token = RowKey::token_of(row).ok_or_else(odd)?;
@@ -285,8 +281,8 @@ impl Replica {
         Ok(latest(&visible))
     }
 
-    /// Writes the records of regions that only notes know of, and drops those notes: a few at a time, each committed here,
-    /// so that nobody else's changes wait for all of them. To be called every minute or so, and at the end.
+    /// Stores the full clock of every changed region, and deletes the incremental clock notes. Commits in small batches, so that
+    /// other writes do not wait for the whole checkpoint. Call it about once a minute, and at shutdown.
     pub fn checkpoint(&self) -> Result<Option<Ticket>, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let before = self.committer.current_batch();
@@ -312,7 +308,7 @@ impl Replica {
         Ok(Some(ticket))
     }
 
-    /// Says in the mark that all is stored. The committer must have stopped in order; no dot may be given afterwards.
+    /// Durably records a clean shutdown. The committer must have stopped cleanly, and no dot may be issued afterwards.
     pub fn retire(&self) -> Result<(), StoreError> {
         self.intake.retire();
         match self.committer.failed() {

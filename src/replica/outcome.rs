@@ -1,5 +1,5 @@
-//! What a deposed coordinator, or one that heard of a conflict, asks of its replica before it answers (see
-//! rule 7 (terms)).
+//! Lets a coordinator determine a write's outcome, or repeat the write, after it was deposed or an owner reported a conflict. See
+//! rule 7 (terms).
 
 use super::{Commit, Replica};
 use crate::base::id::Region;
@@ -7,8 +7,8 @@ use crate::causality::Dot;
 use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
 
 impl Replica {
-    /// The outcome of the versions that an attempt wrote, at `now` (milliseconds since the epoch):
-    /// the worst of all its rows. Call it after merging the peers' rows.
+    /// Returns the worst outcome among the rows that `attempt` wrote, as of `now` (milliseconds since the epoch). Call it after
+    /// merging the peers' rows.
     pub fn outcome(
         &self,
         region: Region,
@@ -26,7 +26,7 @@ impl Replica {
         Ok(worst)
     }
 
-    /// A dot of this node's actor after which it has issued none in a region.
+    /// Returns an upper bound on the dots that this node's actor has issued in a region.
     pub fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
         let state = self.regions.existing_for(region, &KeySet::default)?;
         let incarnation = self.identity.incarnation();
@@ -36,16 +36,15 @@ impl Replica {
         Ok(Dot::new(incarnation.actor, counter))
     }
 
-    /// Whether another actor's change may have reached a region since this node issued `dot`.
+    /// Returns whether another actor's change may have reached a region since this node issued `dot`.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
             .existing_beside(region)
             .is_none_or(|state| state.has_learned_since(dot))
     }
 
-    /// Runs a command again whose former attempt is to be as if it had been withdrawn by a causal removal, in one draft: the
-    /// delta that is told supersedes what the attempt wrote and what it had superseded, and holds what the command writes
-    /// now. Increments are not withdrawn (see [`Delta::only_shares`]). See [`Replica::update`].
+    /// Like [`Replica::update`], but first withdraws the command's earlier `attempt` in the same draft. The new delta supersedes
+    /// the versions that the attempt wrote or superseded. Increments are not withdrawn (see [`Delta::only_shares`]).
     pub fn update_again<T, S, E: From<Fault>>(
         &self,
         region: Region,

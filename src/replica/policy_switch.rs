@@ -1,5 +1,5 @@
-//! Changing the sync policy at run time. A weaker policy must wait until the durable mark stops
-//! promising that every acknowledged write was synced (see rule 6 (amnesia)).
+//! Changes the fsync policy at run time. A weaker policy must wait until the mark file stops promising that every acknowledged
+//! write was synced. See rule 6 (amnesia).
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use super::identity::Identity;
 use crate::storage::{Committer, StoreError, SyncPolicy};
 
-/// Keeps the committer's sync policy and the durable mark consistent.
+/// Keeps the committer's fsync policy consistent with the durability recorded on disk.
 pub(super) struct PolicySwitch {
     identity: Arc<Identity>,
     committer: Committer,
-    /// A policy that waits for the mark to be rewritten.
+    /// A weaker policy that takes effect once it is recorded on disk.
     wanted: Mutex<Option<SyncPolicy>>,
 }
 
@@ -25,7 +25,7 @@ impl PolicySwitch {
         }
     }
 
-    /// Applies `policy` now if the mark allows it, else at the next [`PolicySwitch::tend`].
+    /// Applies `policy` immediately or, if it weakens the durability recorded on disk, at the next [`PolicySwitch::tend`].
     pub fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
         *wanted =
@@ -35,7 +35,7 @@ impl PolicySwitch {
         }
     }
 
-    /// Rewrites the mark for a waiting policy, then applies that policy. Blocks on the disk.
+    /// Records a pending weaker policy on disk, then applies it. Blocks on the disk.
     pub fn tend(&self) -> Result<(), StoreError> {
         if self.wanted.lock().is_none() {
             return Ok(());

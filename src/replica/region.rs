@@ -1,5 +1,4 @@
-//! The state of a region: its causal knowledge (clock, clear) and what is derived from its rows
-//! (counts, Merkle tree).
+//! The state of a region: its causal history (clock, range tombstone) and the data derived from its rows (counts, Merkle tree).
 //!
 //! Clocks, trees and locks are per database and partition, so that FLUSHDB is one small message per region and a
 //! database can have its own N. The price is a clock for each region in use.
@@ -31,48 +30,44 @@ use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
 use crate::storage::{HashTree, Ticket};
 
-/// Everything about a region but its rows.
+/// A region's in-memory state, apart from its rows.
 #[derive(Debug, Default)]
 pub struct RegionState {
-    /// Dots whose effects are here.
+    /// The dots that this replica has seen in the region.
     pub clock: Clock,
-    /// What a clear superseded; kept until the clock covers it and no hidden row is left (see
-    /// rule 2 (range tombstones)).
+    /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
+    /// are purged. See rule 2 (range tombstones).
     pub clear: Option<Clock>,
-    /// Rows that the clear hides may still be stored; the ticket after which all of them can be found.
+    /// Set while rows hidden by the range tombstone need purging: the commit ticket after which they are all in the store.
     pub hidden_until: Option<Ticket>,
     /// The actor that issues dots here; `None` in a record of the old format.
     pub actor: Option<ActorId>,
-    /// That actor's last counter here. It outlives the clock, which a stand-in forgets.
+    /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
     pub counter: u64,
     /// The value of `counter` when another actor's change last arrived; see
     /// [`RegionState::has_learned_since`].
     pub learned: u64,
-    /// Counter shares that began at or before it are not extended (see rule 3 (counters)): a former
-    /// life may have extended them further than is stored here, or they were forgotten here, and
-    /// others have those sums.
+    /// Counter shares started at or before this dot counter are not incremented again, because peers may hold later totals that
+    /// this node lost in a crash or dropped. See rule 3 (counters).
     pub forgot: u64,
     /// Counters that this life of the node has left out, see [`ActorIncarnation::skipped`].
     skipped: (u64, u64),
-    /// Changes when the region is forgotten, wiped, rolled back or opened again: syncs that span a change are void (see
-    /// rule 1 (clock join)).
+    /// Changes when the region is dropped, wiped, rolled back or reopened, which invalidates any sync in progress. See rule 1
+    /// (clock join).
     pub incarnation: u64,
-    /// Digest of the visible rows.
+    /// The Merkle tree of the visible rows.
     pub tree: HashTree,
-    /// Counts of the visible rows; when the first of them ends, only [`RegionState::tally`] says.
+    /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::tally`].
     counts: Tally,
-    /// The size of the rows.
     pub size: DataSize,
-    /// When the visible rows end.
     pub expiry_index: ExpiryIndex,
-    /// Whether the stored record lacks something that only notes have.
+    /// Whether the clock or dot counter has changed since the region was last checkpointed.
     pub noted: bool,
-    /// A number that identifies the clear; 0 for none. Key summaries record under which one they
-    /// were made.
+    /// A hash of the region's range tombstone; 0 if there is none. Each key summary records the value for which it was computed.
     pub under: u64,
     /// Rows of collections that the store may not have yet.
     pub pending: RefCell<PendingRows>,
-    /// What the [audit](super::audit) knows of the region.
+    /// The region's [audit](super::audit) status.
     pub(super) audited: Audited,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
     pub ranks: RefCell<Ranks>,
@@ -81,55 +76,55 @@ pub struct RegionState {
     pub last: Ticket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
     pub ended: BTreeSet<Bytes>,
-    /// Whether some of those were [shed](super::Replica::shed), and are only in the store.
+    /// Whether entries of `ended` were [dropped](super::Reclaimer::shed) to save memory, and must be reloaded from the store.
     pub has_unlisted: bool,
-    /// The pulls of this region that are under way.
+    /// The anti-entropy pulls of this region that are in progress.
     pub syncs_in_flight: SyncsInFlight,
-    /// Whether a row may have a paged text. Only then must a write look for pages to free.
+    /// Whether any row may have a paged value. Only then must a write check for pages to free.
     pub has_pages: bool,
-    /// What the holder of the lock has done so far.
+    /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
     pub(super) fence: Option<Fence>,
 }
 
-/// Whether a region's rows were compared with what is derived from them.
+/// Whether a region's stored rows were checked against its counts and Merkle tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Audited {
     #[default]
     Never,
-    /// When this was its last change.
+    /// Audited when this was the ticket of the region's latest change.
     At(Ticket),
-    /// It has too many rows for that.
+    /// The region has too many rows to audit.
     TooLarge,
 }
 
-/// Which keys a state stands for.
+/// The keys that a [`RegionState`] covers during a reservation. Unrelated to a coordinator's fence.
 #[derive(Debug)]
 pub(super) enum Fence {
-    /// These, which are reserved.
+    /// Only the reserved keys.
     Within(Arc<KeySet>),
-    /// All others.
+    /// All keys except the reserved ones.
     Around(Arc<KeySet>),
 }
 
-/// The tally of a region; never merged.
+/// A region's key counts. Each replica derives them from its own rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tally {
-    /// Keys that are there, expired ones included until they are reaped.
+    /// Existing keys, including expired keys that are not deleted yet.
     pub keys: u64,
     /// Keys with a deadline.
     pub expiring: u64,
-    /// Rows of nothing but what deleted counters left behind.
+    /// Deleted keys whose row holds a counter tombstone.
     pub tombstones: u64,
-    /// Keys with two or more live values, expired ones included until they are reaped.
+    /// Keys with two or more concurrent values, including expired keys that are not deleted yet.
     pub siblings: u64,
-    /// No key ends before this; 0 when none has a deadline.
+    /// No key expires before this time; 0 if none has a deadline.
     pub next_deadline: u64,
 }
 
 impl Tally {
-    /// Adds another region's facts.
+    /// Adds another region's counts.
     pub fn add(&mut self, other: &Tally) {
         self.keys += other.keys;
         self.expiring += other.expiring;
@@ -142,18 +137,17 @@ impl Tally {
     }
 }
 
-/// What one row adds to a [`Tally`].
+/// One head row's contribution to a region's key counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RowFacts {
     present: bool,
-    /// Whether the value that plain reads show has a deadline.
+    /// Whether the key's visible value has a deadline.
     expiring: bool,
     counter_tombstone: bool,
     siblings: bool,
 }
 
 impl RegionState {
-    /// A region never used before.
     pub fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
             incarnation: incarnation.nonce,
@@ -165,7 +159,7 @@ impl RegionState {
         }
     }
 
-    /// Goes on in a new life of the node with what is stored. `same` says whether its actor is that of the life before.
+    /// Prepares a stored state for use after a restart. `same` is true if the node kept its actor id.
     pub fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
         self.incarnation = incarnation.nonce;
         if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
@@ -174,7 +168,7 @@ impl RegionState {
         self.count_as(incarnation);
     }
 
-    /// Counts as the actor of `life` from now on, if it does not yet.
+    /// Switches the region to the node's current actor, if that has changed.
     pub fn follow(&mut self, incarnation: &ActorIncarnation) {
         if self.actor != Some(incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
@@ -197,7 +191,7 @@ impl RegionState {
         self.learned = self.counter;
     }
 
-    /// Versions of a row come from elsewhere; `by` is the clock of the peer that it is pulled from, if it is.
+    /// Reports versions received from another node to the syncs in progress. If a sync delivered them, `by` is its peer's clock.
     pub fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
         if !self.syncs_in_flight.is_empty() {
             let new = change
@@ -210,31 +204,30 @@ impl RegionState {
         }
     }
 
-    /// Whether another actor's change may have arrived since this node issued `dot`.
+    /// Returns whether another actor's change may have arrived since this node issued `dot`.
     pub fn has_learned_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
-    /// The dot `counter` of this region's actor.
     pub fn dot(&self, counter: u64) -> Dot {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
     }
 
-    /// Whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
+    /// Returns whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
     pub fn is_unissued(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
         Some(dot.actor) == self.actor
             && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
-    /// Whether `clock` contains an unissued dot of this node's actor.
+    /// Returns whether `clock` contains an unissued dot of this node's actor.
     pub fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
         })
     }
 
-    /// Root, and a hash of all that is known: equal ones mean that nothing has changed.
+    /// Returns the Merkle root and a hash of the clock and range tombstone. Equal results mean that the region is unchanged.
     pub fn digest_of_all(&self) -> (u128, u64) {
         let mut known = Vec::new();
         self.clock.put(&mut known);
@@ -242,7 +235,7 @@ impl RegionState {
         (self.tree.root(), xxh3_64(&known))
     }
 
-    /// Replaces the clear that is kept.
+    /// Replaces or removes the region's range tombstone.
     pub fn set_clear(&mut self, clear: Option<Clock>) {
         // See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
@@ -271,7 +264,7 @@ impl RegionState {
         }
     }
 
-    /// What is left when the region is forgotten: its actor and counter (see rule 4 (handoff)).
+    /// Returns the state after the region is dropped, which keeps only its actor and counter. See rule 4 (handoff).
     pub fn forgotten(&self) -> RegionState {
         RegionState {
             actor: self.actor,
@@ -284,7 +277,7 @@ impl RegionState {
         }
     }
 
-    /// The keys that long work has reserved, and that this state does not stand for meanwhile.
+    /// Returns the keys that a long-running operation has reserved, which this state does not currently cover.
     #[inline]
     pub fn reserved(&self) -> Option<&Arc<KeySet>> {
         match &self.fence {
@@ -293,7 +286,7 @@ impl RegionState {
         }
     }
 
-    /// Stops work that comes to a row of a key that this state does not stand for.
+    /// Stops the operation if a reservation excludes the key of `row` from this state.
     #[inline]
     pub fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
@@ -304,8 +297,8 @@ impl RegionState {
         }
     }
 
-    /// A state for work on some keys alone. It takes along what is remembered of their rows, and collects what it changes
-    /// of tree, counts and deadlines for [`RegionState::rejoin`].
+    /// Returns a private state for a reservation of `keys`. It takes over their cached data, and collects changes to the Merkle
+    /// tree, counts and deadlines for [`RegionState::rejoin`].
     pub fn split_off(&mut self, keys: &KeySet) -> RegionState {
         let ended = std::mem::take(&mut self.ended).into_iter();
         let (ended, others) = ended.partition(|row| keys.has_row(row));
@@ -339,15 +332,15 @@ impl RegionState {
         }
     }
 
-    /// Issues dots from where `whole` has come to.
+    /// Continues issuing dots from the current actor and counter of `whole`.
     pub fn count_on_from(&mut self, whole: &RegionState) {
         (self.actor, self.counter) = (whole.actor, whole.counter);
         (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
     }
 
-    /// Takes in a state that was split off when the counts were `before`.
+    /// Merges a reservation's state back in. `before` holds the key counts at the time of the split.
     pub fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
-        // Whatever concerns the whole region waits for a reservation.
+        // Operations on the whole region must wait until a reservation ends.
         check!(
             (self.incarnation, self.under) == (part.incarnation, part.under),
             "a region was dropped or cleared during a reservation"
@@ -387,7 +380,6 @@ impl RegionState {
         self.has_pages |= part.has_pages;
     }
 
-    /// The tally.
     pub fn tally(&self) -> Tally {
         Tally {
             next_deadline: self.expiry_index.first().unwrap_or(0),
@@ -395,7 +387,7 @@ impl RegionState {
         }
     }
 
-    /// Counts a change of a row of `token`; answers whether it made siblings of what was one value or none.
+    /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
     pub fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
         if is_plain(after) && (is_plain(before) || before.is_blank()) {
             self.counts.keys += u64::from(before.is_blank());
@@ -415,12 +407,12 @@ impl RegionState {
         new.siblings && !old.siblings
     }
 
-    /// Digests the change of a head row, and with it what its key summary says of the key's other rows.
+    /// Updates the Merkle tree for a changed head row. The key's elements are included through its key summary.
     pub fn digest(&mut self, leaf: usize, seed: u64, row: &[u8], before: &Cell, after: &Cell) {
         self.tree.toggle(leaf, difference(seed, row, before, after));
     }
 
-    /// Forgets counts and digest: no row is visible.
+    /// Resets the counts, Merkle tree and indexes to those of an empty region.
     pub fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
@@ -429,7 +421,7 @@ impl RegionState {
         self.ranks = RefCell::default();
     }
 
-    /// What of the state is stored beside the rows.
+    /// Encodes the persistent part of the state: actor, counters, clock and range tombstone.
     pub fn record(&self) -> Bytes {
         let mut out = Vec::with_capacity(80);
         out.put_u8(RECORD_FORMAT);
@@ -444,7 +436,7 @@ impl RegionState {
         out.into()
     }
 
-    /// The state of a record; counts and tree are for a scan to rebuild.
+    /// Decodes a stored region record. The startup scan rebuilds the counts and Merkle tree.
     pub fn of_record(raw: Bytes) -> Decoded<RegionState> {
         let mut reader = Reader::new(raw);
         let format = reader.u8()?;
@@ -468,7 +460,7 @@ impl RegionState {
         };
         state.set_clear(clear);
         if format == OLD_RECORD_FORMAT {
-            // An incarnation, when those were stored.
+            // Skip the incarnation number that the old format stores.
             reader.varint()?;
         }
         reader.finish()?;
@@ -492,14 +484,13 @@ impl RegionState {
     }
 }
 
-/// What a state that was split off has for `learned`, until it learns something.
+/// The value of `learned` in a reservation's state until another actor's change arrives.
 const NOTHING_LEARNED: u64 = u64::MAX;
 
-/// Without actor and counter: clocks were never forgotten, and said how far the node had counted.
+/// The record format without actor and counter, in which the counter is derived from the clock.
 const OLD_RECORD_FORMAT: u8 = 1;
 const RECORD_FORMAT: u8 = 2;
 
-/// The key under which a region's record is stored.
 pub fn record_key(region: Region) -> Bytes {
     let mut out = Vec::with_capacity(4);
     out.put_u8(b'R');
@@ -507,14 +498,14 @@ pub fn record_key(region: Region) -> Bytes {
     out.into()
 }
 
-/// Which leaf of its partition's tree a token belongs to: leaves are equal ranges of tokens.
+/// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
 pub fn leaf_of(partitions: Partitions, token: Token) -> usize {
     let (first, width) = span(partitions, partitions.of_token(token));
-    // Widths are powers of two.
+    // A shift can divide here, because a partition's token count is a power of two.
     ((token.raw() - first) >> width.ilog2().saturating_sub(LEAVES.ilog2())) as usize
 }
 
-/// The tokens of a leaf: first, and the one after the last.
+/// Returns the half-open token range of a Merkle leaf.
 pub fn tokens_of_leaf(partitions: Partitions, partition: Partition, leaf: usize) -> (u64, u64) {
     let (first, width) = span(partitions, partition);
     let at =
@@ -522,7 +513,7 @@ pub fn tokens_of_leaf(partitions: Partitions, partition: Partition, leaf: usize)
     (at(leaf), at(leaf + 1))
 }
 
-/// First token and number of tokens of a partition; nothing of one that does not exist.
+/// Returns a partition's first token and number of tokens, or `(0, 1)` if the partition does not exist.
 pub fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
     match partitions.tokens(partition) {
         Some(tokens) => (
@@ -533,9 +524,9 @@ pub fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
     }
 }
 
-/// The hash of a row: its key and the dots of its versions, keyed by the cluster's `seed` so that nobody outside can
-/// choose rows that cancel out. What a dot says never changes, so its payload adds nothing; the engine's own checksums
-/// watch over stored bytes. An absent row is 0.
+/// Hashes a row's key and the dots of its versions; an absent row hashes to 0. The cluster's `seed` keeps clients from choosing
+/// rows whose hashes cancel out. Payloads are omitted, because a dot's payload never changes and the storage engine checksums
+/// stored bytes.
 pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     if cell.is_empty() {
         return 0;
@@ -559,16 +550,17 @@ pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     xxh3_128_with_seed(bytes, seed)
 }
 
-/// A dot as it is hashed: actor and counter, big-endian.
+/// The size of a hashed dot: actor and counter, big-endian.
 const DOT_BYTES: usize = 16;
 
-/// What the change of a head row makes of the digest, and with it what its key summary says of the key's other rows.
+/// Returns the value to XOR into the Merkle tree when a head row changes. The key's elements are included through its key
+/// summary.
 pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
     let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
 }
 
-/// Whether a head row is one string that never ends, as most are.
+/// Returns whether a head row is a single string without a deadline, the common case.
 fn is_plain(cell: &Cell) -> bool {
     let [version] = cell.versions() else {
         return false;
@@ -577,10 +569,10 @@ fn is_plain(cell: &Cell) -> bool {
     lasts && cell.summary().is_none()
 }
 
-/// What a head row adds.
+/// Returns a head row's contribution to the region's key counts.
 fn facts(cell: &Cell) -> RowFacts {
     if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
-        // Of nearly every collection: there is nothing but its elements.
+        // Fast path: the head row of most collections has only a summary, and no versions.
         let there = || summary.parts.iter().filter(|part| part.is_there());
         let expiring = there().any(|part| part.ending > 0);
         return RowFacts {
@@ -590,7 +582,7 @@ fn facts(cell: &Cell) -> RowFacts {
             siblings: false,
         };
     }
-    // At time 0 nothing has expired: what is counted is what is there.
+    // Evaluate at time 0, so that expired keys count until they are deleted.
     let visible = Visible::of(cell.versions(), 0);
     let more = cell.summary().is_some();
     let present = visible.is_some() || (more && kind_of_head(cell, 0).is_some());
@@ -613,7 +605,7 @@ fn facts(cell: &Cell) -> RowFacts {
     }
 }
 
-/// Whether a change made siblings of what was one value or none. Nearly no row ever has more than one version.
+/// Returns whether a change took a row from at most one value to several concurrent values.
 pub fn makes_siblings(before: &Cell, after: &Cell) -> bool {
     after.versions().len() > 1 && facts(after).siblings && !facts(before).siblings
 }
@@ -632,7 +624,7 @@ mod tests {
     use crate::causality::payload::Value;
     use crate::causality::{Stamp, Version};
 
-    /// A row of so many plain values.
+    /// Returns a row with `values` concurrent string values.
     fn row(values: u64) -> Cell {
         let mut cell = Cell::default();
         (1..=values).for_each(|at| {
@@ -646,7 +638,7 @@ mod tests {
         cell
     }
 
-    /// Peers of every release compare these hashes.
+    /// The hash must never change, because nodes of different releases compare it.
     #[test]
     fn a_row_is_hashed_as_its_key_and_its_dots() {
         for (key, values) in [(20, 1), (80, 1), (81, 1), (20, 9)] {
@@ -661,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_becomes_siblings_once_however_many_values_come_after_the_second() {
+    fn key_with_siblings_is_counted_once_regardless_of_their_number() {
         let mut state = RegionState::default();
         let steps = [
             (0, 1, false, 0),
@@ -686,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn every_token_of_a_partition_lies_in_the_leaf_that_claims_it() {
+    fn token_to_leaf_mapping_matches_the_token_ranges_of_merkle_leaves() {
         for q in [1u16, 16, 256, 16384] {
             let partitions = Partitions::new(q).unwrap();
             for partition in [0, q / 2, q - 1].map(Partition) {

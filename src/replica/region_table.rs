@@ -17,7 +17,7 @@ use crate::ring::partition::Partitions;
 /// Returns the error text for a region's waiters if a script has held the region for too long.
 pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
 
-/// Names the keys that some work needs. Called only while keys are reserved.
+/// Returns the keys that an operation needs. Called only if some keys of the region are reserved.
 type Keys<'a> = &'a dyn Fn() -> KeySet;
 
 /// The state of every region, each behind its own lock.
@@ -30,7 +30,6 @@ pub(super) struct RegionTable {
     long_work: Arc<LongWork>,
 }
 
-/// The state of a region, locked.
 pub(super) struct Locked<'a>(MutexGuard<'a, RegionState>);
 
 impl Deref for Locked<'_> {
@@ -55,7 +54,7 @@ impl Drop for Locked<'_> {
 }
 
 impl RegionTable {
-    /// An empty table for the clients' `databases` and the cluster's own.
+    /// Creates an empty table for the client databases and the cluster's internal database.
     pub fn new(
         databases: u16,
         partitions: Partitions,
@@ -72,7 +71,7 @@ impl RegionTable {
         }
     }
 
-    /// Enters a region's stored state. Returns false if the region already has one.
+    /// Installs a region's stored state. Returns false if the region already has one.
     pub fn install(&self, region: Region, mut state: RegionState) -> bool {
         state.wake(&self.identity.incarnation(), self.identity.is_continued());
         self.states[self.place(region)]
@@ -80,7 +79,7 @@ impl RegionTable {
             .is_ok()
     }
 
-    /// Regions that have ever held something.
+    /// Returns the regions that have ever been used.
     pub fn all(&self) -> impl Iterator<Item = Region> + '_ {
         let count = usize::from(self.partitions.count());
         let last = self.states.len() / count - 1;
@@ -98,19 +97,19 @@ impl RegionTable {
             })
     }
 
-    /// Whether the region lies within this node's databases and partitions: a peer's word is checked by this.
+    /// Returns whether the region lies within this node's databases and partitions. Validates peers' input.
     pub fn knows(&self, region: Region) -> bool {
         let own = self.states.len() - usize::from(self.partitions.count());
         region.partition.0 < self.partitions.count()
             && (region.db == Db::OWN || self.place(region) < own)
     }
 
-    /// Installs the check that [`RegionTable::lock_soon`] uses.
+    /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_soon`] uses.
     pub fn set_busy(&self, busy: Busy) {
         let _ = self.busy.set(busy);
     }
 
-    /// The region's state, locked, once none of its keys is reserved; made if it is new.
+    /// Locks a region, creating it if necessary. Waits until none of its keys is reserved.
     pub fn lock(&self, region: Region) -> Locked<'_> {
         loop {
             if let Some(state) =
@@ -126,8 +125,8 @@ impl RegionTable {
         self.exists(region).then(|| self.lock(region))
     }
 
-    /// Like [`RegionTable::lock`], but does not wait for a reservation: for what reads no rows. The state has nothing of
-    /// the reservation's work until that is complete.
+    /// Like [`RegionTable::lock`], but does not wait for reserved keys, so the caller must read no rows. The state excludes the
+    /// changes of an unfinished reservation.
     pub fn lock_beside(&self, region: Region) -> Locked<'_> {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_briefly(region));
@@ -146,7 +145,7 @@ impl RegionTable {
         self.lock_for(region, &KeySet::all)
     }
 
-    /// Like [`RegionTable::lock_soon`], but waits only for a reservation of some of these keys.
+    /// Like [`RegionTable::lock_soon`], but waits for a reservation only if it overlaps `keys`.
     #[inline]
     pub fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
         let state = self.state(region);
@@ -159,8 +158,9 @@ impl RegionTable {
         }
     }
 
-    /// Like [`RegionTable::lock_for`], for a caller that holds other regions: it gives up instead of waiting for long work.
-    /// Unless those all come before this one (`in_order`), the holder may be waiting for the caller, and it hardly waits at all.
+    /// Like [`RegionTable::lock_for`], for a caller that holds other regions: returns `None` instead of waiting for a
+    /// long-running operation. Unless all those regions sort before this one (`in_order`), waiting could deadlock, so the timeout
+    /// is very short.
     pub fn lock_further(&self, region: Region, keys: Keys, in_order: bool) -> Option<Locked<'_>> {
         let locked = self.state(region).try_lock_for(OUT_OF_ORDER_LOCK_WAIT);
         let locked = locked.or_else(|| in_order.then(|| self.lock_briefly(region))?)?;
@@ -174,27 +174,27 @@ impl RegionTable {
         self.exists(region).then(lock).transpose()
     }
 
-    /// Whether a region has ever held something.
+    /// Returns whether a region has ever been used.
     #[inline]
     pub fn exists(&self, region: Region) -> bool {
         let state = self.states.get(self.place(region));
         state.is_some_and(|state| state.get().is_some())
     }
 
-    /// Locks a region if it exists and is free. For prefetching only: its actor may be out of date.
+    /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
     pub fn peek(&self, region: Region) -> Option<Locked<'_>> {
         let state = self.states.get(self.place(region))?.get()?;
         state.try_lock().map(Locked)
     }
 
-    /// Whether a region's lock, or some of these keys, are held by work that does not end in a moment.
+    /// Returns whether a slow operation holds the region's lock or any of these keys.
     pub fn is_held(&self, region: Region, keys: Keys) -> bool {
         let state = self.states.get(self.place(region)).and_then(OnceLock::get);
         self.long_work.holds(region, keys)
             || state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
     }
 
-    /// Gives up a lock if some of these keys are reserved, and blocks until they are free.
+    /// Returns the lock if none of `keys` is reserved. Otherwise releases it, blocks until the keys are free, and returns `None`.
     #[inline]
     fn unless_reserved<'a>(
         &self,
@@ -214,7 +214,7 @@ impl RegionTable {
         None
     }
 
-    /// Waits for a lock, until a script has held it for too long.
+    /// Waits for a region's lock. Fails once a script has held it for too long.
     #[cold]
     fn wait_for(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
         let busy = || self.busy.get().and_then(|busy| busy(region));
@@ -229,14 +229,14 @@ impl RegionTable {
             .map_or_else(|| block_in_place(wait), Ok)
     }
 
-    /// Waits for a lock for as long as it is normally held, and not at all for long work.
+    /// Waits for a region's lock for at most the usual hold time. Gives up immediately if a long-running operation holds it.
     pub fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
             .take_while(|_| !self.long_work.holds_whole(region))
             .find_map(|_| self.state(region).try_lock_for(USUAL_LOCK_HOLD / STEPS))
     }
 
-    /// Where a region is kept; the cluster's own database comes last, however many there are.
+    /// Returns a region's index in `states`. The cluster's internal database always comes last.
     fn place(&self, region: Region) -> usize {
         let count = usize::from(self.partitions.count());
         let first = match region.db {
@@ -251,7 +251,7 @@ impl RegionTable {
             .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))
     }
 
-    /// A new actor counts in a region from when it is next used.
+    /// Wraps a newly acquired lock: switches the region to the node's current actor, and starts counting the holder's rows.
     fn following<'a>(&self, region: Region, mut state: MutexGuard<'a, RegionState>) -> Locked<'a> {
         state.follow(&self.identity.incarnation());
         state.effort.begin(region);
@@ -263,5 +263,5 @@ impl RegionTable {
     }
 }
 
-/// How often within [`USUAL_LOCK_HOLD`] a waiter checks whether the holder's work has become long.
+/// How many times within [`USUAL_LOCK_HOLD`] a waiter checks whether the lock holder has become long-running.
 const STEPS: u32 = 10;

@@ -3,7 +3,7 @@
 use crate::causality::{Hlc, Moment, Stamp};
 use crate::model::Delta;
 
-/// The source of this replica's stamps.
+/// The source of this replica's timestamps.
 pub(super) struct Stamps {
     hlc: Hlc,
     max_skew_ms: u64,
@@ -17,7 +17,7 @@ impl Stamps {
         }
     }
 
-    /// The moment of a new write.
+    /// Returns the time and hybrid timestamp for a new write.
     pub fn tick(&self, now: u64) -> Moment {
         self.hlc.tick(now)
     }

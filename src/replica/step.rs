@@ -1,4 +1,4 @@
-//! Steps: work that reads or changes rows of any regions at one moment. See rule 16 (one step).
+//! Steps: operations that atomically read or change rows of several regions. See rule 16 (one step).
 //!
 //! ```text
 //! lock the known regions, ascending ─▶ evaluate ─▶ one submission ─▶ release all
@@ -35,31 +35,32 @@ use crate::replica::{Identity, IntakeGate, LongWork, Pages, RowReader, view_of};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, Ticket};
 
-/// A step of more regions keeps their locks however long it takes: reserving them all would take longer.
+/// A step over more regions than this keeps their locks however long it runs, because reserving keys in all of them would take
+/// longer.
 const MOST_RESERVED: usize = 8;
-/// A step that has started over for so many unexpected regions locks their whole database.
-const MOST_SURPRISES: u32 = 4;
+/// After restarting for this many undeclared regions, a step locks the whole database.
+const MAX_UNDECLARED_REGIONS: u32 = 4;
 
-/// What a step is known to need before it runs.
+/// The regions and keys that a step declares before it runs.
 pub struct StepScope<'a> {
-    /// The database in which it begins.
+    /// The initially selected database.
     pub db: Db,
-    /// It may select the databases below this number.
+    /// The number of databases that the step may select.
     pub databases: u16,
-    /// The regions of the keys that it names.
+    /// The regions of the declared keys.
     pub regions: BTreeSet<Region>,
-    /// Those keys, and its length.
+    /// The declared keys and the expected duration.
     pub demand: Demand<'a>,
-    /// The wall time, which is read once those regions are locked.
+    /// Returns the wall time. Called after the declared regions are locked.
     pub now: &'a dyn Fn() -> u64,
 }
 
-/// A step that is in memory and on its way to the disk.
+/// A step that is applied in memory and queued for the disk.
 #[derive(Debug, Clone, Copy)]
 pub struct StepCommit {
-    /// One of the regions that it changed, with the last dot there. All others are in the same submission.
+    /// One changed region and its last dot. The other regions are committed in the same batch.
     pub last: (Region, Dot),
-    /// Wait for it with [`Committer::wait`](crate::storage::Committer::wait).
+    /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
     pub ticket: Ticket,
 }
 
@@ -101,7 +102,7 @@ impl Replica {
 }
 
 impl StepEvaluator<'_> {
-    /// Reads any keys of a database at one moment. `read` may be started over.
+    /// Reads any keys of a database atomically. `read` may be restarted.
     pub fn view_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -113,8 +114,8 @@ impl StepEvaluator<'_> {
         })
     }
 
-    /// Runs `change` over a draft of any keys, and commits all that it changed or nothing. `change` may be started over, and
-    /// only its last draft counts.
+    /// Runs `change` over a draft of any keys, and commits the result atomically. `change` may be restarted, and only its last
+    /// draft is committed.
     pub fn update_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -135,14 +136,14 @@ impl StepEvaluator<'_> {
         })
     }
 
-    /// Runs `change` over a draft that begins in `db`, and returns what it has changed.
+    /// Runs `change` over a draft with `db` selected, and returns its changes by region.
     fn evaluate<T, E: From<Fault>>(
         &self,
         held: &mut HeldRegions,
         (db, databases, now): (Db, u16, u64),
         change: &mut impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, BTreeMap<Region, RegionChanges>), E> {
-        // Dots come from the regions that the draft enters.
+        // The counters are placeholders: each region that the draft accesses supplies its own.
         let context = DraftContext {
             region: first_region(db),
             partitions: self.partitions,
@@ -161,7 +162,7 @@ impl StepEvaluator<'_> {
         Ok((answer?, changes))
     }
 
-    /// Does `work` while it holds all regions that it uses. Work that was stopped must change nothing.
+    /// Runs `work` with all regions that it uses locked, restarting it as necessary. A stopped run must change nothing.
     fn holding<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -188,7 +189,7 @@ impl StepEvaluator<'_> {
             drop(held);
             if let Some(region) = contended {
                 surprises += u32::from(regions.insert(region));
-                if surprises >= MOST_SURPRISES {
+                if surprises >= MAX_UNDECLARED_REGIONS {
                     let all = self.partitions.iter();
                     regions.extend(all.map(|partition| Region {
                         partition,
@@ -200,7 +201,7 @@ impl StepEvaluator<'_> {
         }
     }
 
-    /// The last checks before a step commits.
+    /// Checks that a step may commit: it was not stopped, and there is enough memory and disk space.
     fn admit_step(
         &self,
         held: &mut HeldRegions,
@@ -244,7 +245,7 @@ impl StepEvaluator<'_> {
     }
 }
 
-/// Stands for a database where only that matters.
+/// Returns a placeholder region, for uses in which only the database matters.
 fn first_region(db: Db) -> Region {
     Region {
         db,

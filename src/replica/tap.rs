@@ -1,5 +1,5 @@
-//! Taps: which keys of some partitions have changed since a follower was last told. A key or row is noted once, however
-//! often it changes. While there is no tap, a change pays for one load of a flag.
+//! A tap records which keys of some partitions have changed since they were last sent to a follower. Each key or row is recorded
+//! once, however often it changes. Without taps, a change costs one extra load of a flag.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,27 +16,27 @@ use crate::model::dirty::Dirty;
 use crate::model::summarize::fresh_clears;
 use crate::model::{Fault, RowKey, RowSource};
 
-/// What a noted key or row takes in memory, beside its name and data.
+/// The memory overhead of a recorded key or row, in addition to its name and data.
 const ENTRY_BYTES: usize = 200;
 
-/// The taps of a replica.
+/// The registry of a replica's change recorders.
 #[derive(Default)]
 pub struct Taps {
     any: AtomicBool,
     all: Mutex<Vec<Weak<Tap>>>,
 }
 
-/// Notes changes until it is dropped.
+/// Records the changed keys of some partitions until it is dropped.
 pub struct Tap {
     partitions: BTreeSet<Partition>,
     limit: usize,
     noted: Mutex<Result<Noted, TapError>>,
 }
 
-/// Why a tap no longer knows what has changed.
+/// Why a tap lost track of the changed keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TapError {
-    /// It took more memory than it may.
+    /// The recorded changes exceeded the memory limit.
     #[error("the follower is too far behind")]
     Overflow,
     /// Rows could not be read.
@@ -52,7 +52,7 @@ struct Noted {
 
 #[derive(Default)]
 struct DirtyRegion {
-    /// By head row.
+    /// The changed keys, by head row key.
     keys: BTreeMap<Bytes, Dirty>,
     bytes: usize,
 }
@@ -63,7 +63,7 @@ impl Taps {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Starts noting the changes of some partitions, in up to `limit` bytes.
+    /// Starts recording the changes of some partitions, using up to `limit` bytes.
     pub fn open(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
         let tap = Arc::new(Tap {
             partitions: partitions.iter().copied().collect(),
@@ -76,7 +76,7 @@ impl Taps {
         tap
     }
 
-    /// Notes rows that are about to change.
+    /// Records rows that are about to change.
     #[cold]
     pub(super) fn note_rows(
         &self,
@@ -90,8 +90,7 @@ impl Taps {
         });
     }
 
-    /// Notes all keys of a region that is about to be cleared: Redis has no command that empties
-    /// part of a database.
+    /// Records every key of a region that is about to be flushed, because Redis has no command that empties part of a database.
     pub(super) fn note_clear(
         &self,
         region: Region,
@@ -109,7 +108,7 @@ impl Taps {
         });
     }
 
-    /// A failure ends the tap, never the write.
+    /// Records a change in every tap that covers `region`. An error invalidates the tap, but never fails the write.
     fn note(&self, region: Region, mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>) {
         let mut all = self.all.lock();
         all.retain(|tap| tap.strong_count() > 0);
@@ -125,7 +124,7 @@ impl Taps {
             .collect();
         drop(all);
         for tap in taps {
-            // Taken out, so that other regions do not wait while this one reads the store.
+            // Take the region's entry out of the tap, so that other regions do not wait while this one reads the store.
             let Ok(mut dirty) = tap.lend(region) else {
                 continue;
             };
@@ -136,7 +135,7 @@ impl Taps {
 }
 
 impl Tap {
-    /// The regions in which something has changed.
+    /// Returns the regions in which something has changed.
     pub fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
         self.with(|noted| noted.regions.keys().copied().collect())
     }
@@ -150,7 +149,7 @@ impl Tap {
         })
     }
 
-    /// The region stays among the dirty ones meanwhile.
+    /// Takes a region's recorded changes until [`Tap::put_back`]. The region stays listed as dirty meanwhile.
     fn lend(&self, region: Region) -> Result<DirtyRegion, TapError> {
         self.with(|noted| {
             let dirty = std::mem::take(noted.regions.entry(region).or_default());
@@ -208,7 +207,7 @@ impl DirtyRegion {
         let Dirty::Rows { kind, former, .. } = dirty else {
             return Ok(());
         };
-        // The pages of what a row was are gone by the time that it is compared.
+        // A large element's old pages are freed before they could be compared, so mark the whole key as changed.
         let was_large = *tag != Tag::HEAD && before.has_large();
         if was_large || *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
             *dirty = Dirty::Whole;

@@ -1,6 +1,5 @@
-//! Terms: which node coordinates each partition, as far as this replica has granted it or been told
-//! (see rule 7 (terms)). They never go back, not even over a restart: a replica that forgot a grant
-//! would acknowledge a deposed coordinator's writes.
+//! The latest coordinator term that this replica has granted or learned for each partition. See rule 7 (terms). Terms never
+//! decrease, even across a restart: a replica that lost a grant would acknowledge a deposed coordinator's writes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -16,16 +15,15 @@ use crate::model::Fault;
 use crate::ring::partition::Partitions;
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
-/// What keys of terms begin with, in [`Space::Node`]; the partition follows.
+/// The key prefix of stored terms in [`Space::Node`]; the partition number follows.
 const PREFIX: &[u8] = b"term";
 const END: &[u8] = b"tern";
-/// The range of those keys.
 pub const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
 
 /// The latest term of every partition.
 pub struct TermTable {
     latest: RwLock<Vec<Term>>,
-    /// The last change since the stored terms were audited.
+    /// The commit ticket of the latest term change that is not audited yet.
     unaudited: Mutex<Option<Ticket>>,
     intake: Arc<IntakeGate>,
 }
@@ -44,8 +42,8 @@ impl TermTable {
         })
     }
 
-    /// Checks that the store has the terms that were granted, if they have changed and are `committed`. A restart would
-    /// otherwise take a grant back.
+    /// Checks that the store has all granted terms, once their latest change is `committed`. Otherwise a restart would revoke a
+    /// grant.
     pub(super) fn audit(&self, store: &dyn Store, partitions: Partitions, committed: Ticket) {
         let granted = {
             let terms = self.latest.read();
@@ -64,7 +62,7 @@ impl TermTable {
         }
     }
 
-    /// The latest term of a partition that is known here; [`Term::NONE`] before the first.
+    /// Returns the latest term of a partition that is known here; [`Term::NONE`] before the first.
     pub fn latest(&self, partition: Partition) -> Term {
         self.latest
             .read()
@@ -73,9 +71,9 @@ impl TermTable {
             .unwrap_or(Term::NONE)
     }
 
-    /// Grants each claim unless a later term is known. Returns the partitions' latest terms, which
-    /// include the granted claims, and a ticket to wait for before answering. Skips unknown
-    /// partitions. Claims of [`Term::NONE`] only ask, and are answered even while the disk takes nothing.
+    /// Grants each claim unless a later term is known, skipping unknown partitions. Returns the partitions' latest terms,
+    /// including those just granted, and a commit ticket to wait for before responding. A claim of [`Term::NONE`] is only a
+    /// query, and succeeds even while the store refuses writes.
     pub fn grant(
         &self,
         claims: &[(Partition, Term)],
@@ -87,7 +85,7 @@ impl TermTable {
                 .get(usize::from(partition.0))
                 .map(|term| (*partition, *term))
         };
-        // What was known before may still be on its way to the store.
+        // Even if nothing changed, an earlier grant may not be committed yet.
         Ok((
             claims.iter().filter_map(known).collect(),
             submitted.unwrap_or_else(|| self.intake.last_submitted()),
@@ -108,7 +106,7 @@ impl TermTable {
             return Ok(None);
         }
         self.intake.check_takes(Intake::Removals)?;
-        // Held over the submission: what is stored last is the latest.
+        // Hold the lock while submitting, so that terms are stored in ascending order.
         let mut terms = self.latest.write();
         let later = |(partition, term): &&(Partition, Term)| {
             terms
@@ -116,7 +114,7 @@ impl TermTable {
                 .is_some_and(|known| known < term)
         };
         let mut news: Vec<(Partition, Term)> = claims.iter().filter(later).copied().collect();
-        // Of several of one partition the latest is stored last.
+        // If a partition has several claims, the highest term must be stored last.
         news.sort_unstable();
         if news.is_empty() {
             return Ok(None);

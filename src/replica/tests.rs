@@ -1,4 +1,4 @@
-//! Hints, terms, forgetting, conflicts, withdrawing and doubts on replicas over stores in memory.
+//! Tests of replicas over in-memory stores, and the helpers that they share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) const REGION: Region = Region {
 };
 const OWNER: NodeId = NodeId(7);
 
-/// Told deltas, each with whether its command was conditional.
+/// The replicated delta, if any, and whether its command was conditional.
 type Told = Option<(Delta, bool)>;
 
 fn sealer() -> Sealer {
@@ -128,7 +128,7 @@ fn clock(replica: &Replica) -> Clock {
 }
 
 #[test]
-fn deltas_under_one_lock_apply_in_order_and_one_that_is_refused_stops_no_other() {
+fn batch_of_deltas_applies_in_order_and_continues_after_an_invalid_one() {
     let ((_, writer), (_, replica)) = (new(1), new(2));
     let [first, second, other] =
         [("k", "1"), ("k", "2"), ("l", "3")].map(|(key, value)| set(&writer, key, value));
@@ -144,17 +144,15 @@ fn deltas_under_one_lock_apply_in_order_and_one_that_is_refused_stops_no_other()
     assert_eq!(shown, [Some("2".into()), Some("3".into()), None]);
 }
 
-// --- clears
-
 /// Dropping the second range tombstone with the first would make the rows that it hides visible again.
 #[test]
-fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
+fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     let (_, replica) = new(1);
     set(&replica, "k", "1");
     replica.clear(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
     let found = replica.reclaimer().hidden_until(REGION).unwrap();
-    // On its way to the store, where the purge looks; hidden before it has arrived.
+    // This row is still uncommitted when the purge scans the store, and the second flush hides it.
     let later = |draft: &mut Draft| write(draft, "l", "2");
     replica
         .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
@@ -184,10 +182,8 @@ fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     );
 }
 
-// --- looking ahead
-
 #[test]
-fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
+fn prefetch_waits_for_no_lock_and_changes_nothing() {
     let (_, replica) = new(1);
     (0..40).for_each(|n| drop(set(&replica, &format!("k{n}"), "v")));
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
@@ -204,11 +200,9 @@ fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
     );
 }
 
-// --- hints
-
 /// The duplicate changes nothing, but the first copy may still wait for its commit, and a crash would lose it.
 #[test]
-fn what_is_told_twice_is_acknowledged_no_earlier_than_it_is_stored() {
+fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
     let (_, writer) = new(1);
     let (_, other) = new(2);
     let written = set(&writer, "k", "v");
@@ -226,13 +220,11 @@ fn what_is_told_twice_is_acknowledged_no_earlier_than_it_is_stored() {
     }
 }
 
-// --- terms
-
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn terms_never_go_back(steps in proptest::collection::vec((0u8..6, 0u16..3, 0u64..9, 1u64..3), 1..40)) {
+    fn coordinator_terms_never_decrease_even_across_restarts(steps in proptest::collection::vec((0u8..6, 0u16..3, 0u64..9, 1u64..3), 1..40)) {
         let store = Arc::new(MemoryStore::new());
         let open = |fresh| {
             let partitions = Partitions::new(2).unwrap();
@@ -248,7 +240,7 @@ proptest! {
             }
             match step {
                 0..3 => {
-                    // Twice the same partition in one message: the later counts, whatever the order.
+                    // If one request claims a partition twice, the higher term wins regardless of order.
                     let (answer, _) = replica.terms().grant(&[claim, (claim.0, Term { number: 0, ..term })]).unwrap();
                     let latest = known.get(at_most).map(|term| (claim.0, *term));
                     prop_assert_eq!(answer, latest.into_iter().chain(latest).collect::<Vec<_>>());
@@ -271,10 +263,8 @@ proptest! {
     }
 }
 
-// --- forgetting
-
 #[test]
-fn what_was_forgotten_is_not_brought_back_by_older_notes() {
+fn log_replay_does_not_restore_the_clock_of_a_dropped_region() {
     let (store, replica) = new(1);
     set(&replica, "a", "1");
     set(&replica, "b", "2");
@@ -312,7 +302,7 @@ fn what_was_forgotten_is_not_brought_back_by_older_notes() {
 }
 
 #[test]
-fn a_dot_is_not_given_again_after_its_region_was_forgotten() {
+fn dots_are_not_reused_after_a_region_is_dropped() {
     let (store, replica) = new(1);
     let last = |delta: &Delta| delta.rows[0].1.new[0].dot;
     let mut highest = last(&set(&replica, "k", "v"));
@@ -336,7 +326,7 @@ fn a_dot_is_not_given_again_after_its_region_was_forgotten() {
 }
 
 #[test]
-fn a_run_that_was_forgotten_is_not_extended_when_it_comes_back() {
+fn increment_after_a_region_drop_starts_a_new_counter_share() {
     let (store, stand_in) = new(1);
     let (_, owner) = new(2);
     apply(&owner, &incr(&stand_in, "n", 5));
@@ -368,9 +358,10 @@ fn a_run_that_was_forgotten_is_not_extended_when_it_comes_back() {
     );
 }
 
-/// A hash that is large enough to be ended at once. What is lost here was told, and comes back later.
+/// The hash is large enough to be deleted by a range tombstone. An increment that was replicated, but lost locally in a crash,
+/// arrives after the deletion.
 #[test]
-fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_hash_had_seen() {
+fn increment_recovered_after_a_crash_does_not_restore_a_deleted_hash_total() {
     let count = |draft: &mut Draft, field: u8, by: i64| {
         draft.begin(b"h", Kind::Hash)?;
         draft
@@ -406,7 +397,7 @@ fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_
 
 /// A stand-in that dropped the pulled rows before it evaluated FLUSHDB would answer OK and leave the keys.
 #[test]
-fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided() {
+fn region_is_not_dropped_until_its_last_pin_is_released() {
     let replica = Arc::new(new(1).1);
     set(&replica, "k", "v");
     for pinned in [replica.pin(REGION), replica.pin(REGION)] {
@@ -428,9 +419,9 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
     );
 }
 
-/// The next layout may already count on the region, so the decision to drop it is checked under the region's lock.
+/// The next layout may assign the region to this node, so the decision to drop it is checked under the region's lock.
 #[test]
-fn what_came_since_is_not_forgotten() {
+fn region_is_not_dropped_if_it_changed_or_is_needed_again() {
     let (_, replica) = new(1);
     let (_, other) = new(2);
     assert_eq!(
@@ -457,7 +448,7 @@ fn what_came_since_is_not_forgotten() {
         match change {
             0 => drop(set(&replica, "k", "w")),
             1 => apply(&replica, &set(&other, "l", "v")),
-            // Changes neither rows nor clock: it names what is yet to come.
+            // This range tombstone covers only an unseen dot, so it changes neither rows nor clock.
             _ => {
                 let clear = [Dot::new(ActorId(9), 1)].into_iter().collect();
                 apply(
@@ -482,7 +473,7 @@ fn what_came_since_is_not_forgotten() {
 }
 
 #[test]
-fn what_a_stand_in_holds_is_what_it_knows_of_and_does_not_own() {
+fn unowned_region_with_data_is_listed_until_dropped_and_its_hints_remain() {
     let (_, replica) = new(1);
     assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
     set(&replica, "k", "v");
@@ -501,7 +492,7 @@ fn what_a_stand_in_holds_is_what_it_knows_of_and_does_not_own() {
 }
 
 #[test]
-fn nothing_is_joined_across_a_change_of_either_incarnation() {
+fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     let (_, peer) = new(1);
     let (store, mine) = new(2);
     set(&peer, "k", "v");
@@ -528,7 +519,7 @@ fn nothing_is_joined_across_a_change_of_either_incarnation() {
         None,
         "opened again"
     );
-    // Of a region that is not there yet as of any other.
+    // Creating a region during the sync does not change its incarnation.
     let (_, mine) = new(4);
     let began = mine.anti_entropy().incarnation(REGION);
     mine.anti_entropy()
@@ -543,9 +534,9 @@ fn nothing_is_joined_across_a_change_of_either_incarnation() {
     assert_eq!(clock(&mine), snapshot.clock);
 }
 
-/// An owner of old has the value still; the one that is pulled from has seen it, and that it was deleted.
+/// A former owner still has the value, while the peer being pulled from has seen its deletion.
 #[test]
-fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
+fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
     let [(_, former), (_, owner), (_, mine)] = [1, 2, 3].map(new);
     let mine = Arc::new(mine);
     apply(&owner, &set(&former, "k", "old"));
@@ -602,7 +593,7 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
 }
 
 #[test]
-fn a_record_of_an_earlier_program_is_read() {
+fn region_record_in_the_old_format_is_readable() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
     replica.checkpoint().unwrap();
@@ -624,10 +615,10 @@ fn a_record_of_an_earlier_program_is_read() {
     assert_eq!(dot, Dot::new(ActorId(1), 2));
 }
 
-/// A delta names the dots that it both made and superseded, or SET and EXPIRE in one transaction would have every
-/// replica fetch the row.
+/// A delta identifies the dots that it both created and superseded. Otherwise `SET` and `EXPIRE` in one transaction would look
+/// like a missed update, and every replica would fetch the row.
 #[test]
-fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
+fn missed_update_is_reported_only_if_a_stale_version_remains() {
     let (_, here) = new(1);
     let [there, late, empty] = [new(3).1, new(4).1, new(5).1];
     let first = set(&here, "k", "first");
@@ -657,9 +648,9 @@ fn a_gap_is_what_came_between_a_change_and_what_is_still_there() {
     );
 }
 
-/// It may have come when the script had only just begun: then nobody saw that it would have to wait.
+/// The lock itself must report `BUSY`, because a request may start waiting before the script counts as slow.
 #[test]
-fn a_client_that_waits_for_a_region_that_a_script_keeps_is_told() {
+fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
     let (_, replica) = new(1);
     let delta = set(&replica, "k", "v");
     let busy = || Fault::Busy("BUSY".into());
@@ -699,7 +690,7 @@ mod intake;
 mod outcome;
 
 #[test]
-fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well() {
+fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
     let ((_, here), (_, there)) = (new(1), new(2));
     let until =
         |ms| move |draft: &mut Draft| draft.set(b"k", "v".into(), Ttl::Set(Deadline::At(ms)));
@@ -714,7 +705,7 @@ fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well()
         .versions()[0]
         .clone();
     let (mut sibling, _) = told.unwrap();
-    // Whichever comes first in the order of stamps: the one that ends first is to be the winner.
+    // Backdate the sibling, so that the version that expires first is the visible one.
     sibling.rows[0].1.new[0].stamp =
         crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();

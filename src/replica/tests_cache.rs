@@ -1,11 +1,11 @@
-//! What the cache spares the store, and that it never changes an answer.
+//! Tests that the row cache avoids store reads and never changes a result.
 
 use super::collections::{add, members, remove, sweep};
 use super::*;
 use crate::base::rng::Rng;
 
 #[test]
-fn a_collection_is_read_without_the_store_whatever_came_and_went() {
+fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {
     let (store, replica) = new(1);
     add(&replica, "k", "kept").unwrap();
     let replica = stop_and_start(&store, &replica, 2);
@@ -22,7 +22,7 @@ fn a_collection_is_read_without_the_store_whatever_came_and_went() {
 }
 
 #[test]
-fn a_name_that_is_used_again_does_not_pass_over_its_former_rows() {
+fn reading_a_recreated_key_does_not_scan_its_deleted_rows() {
     let deletions: [fn(&Replica); 2] = [
         |replica| drop(run(replica, |draft| draft.remove(b"k")).unwrap()),
         |replica| assert!(replica.clear(REGION, false, drop).unwrap().is_some()),
@@ -46,7 +46,7 @@ fn a_name_that_is_used_again_does_not_pass_over_its_former_rows() {
 }
 
 #[test]
-fn uncommitted_elements_are_read_whenever_the_cache_evicts() {
+fn uncommitted_elements_stay_readable_after_cache_eviction() {
     for seed in 0..30 {
         let (mut rng, (_, replica), mut model) = (Rng::new(seed), new(1), BTreeSet::new());
         for _ in 0..400 {

@@ -1,5 +1,5 @@
-//! Collections on replicas over stores in memory: key summaries, clearing by a clock, and three replicas that lose messages,
-//! sync, restart, sweep and forget.
+//! Tests collections: key summaries, range tombstones, and three replicas under message loss, syncs, restarts, purges and
+//! tombstone removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -54,7 +54,7 @@ pub(super) fn members(replica: &Replica, key: &str) -> Vec<String> {
     found
 }
 
-/// All members, to be read later.
+/// Returns a lazy iterator over a set's members.
 fn scroll(
     replica: &Replica,
     key: &str,
@@ -91,7 +91,7 @@ fn stored(replica: &Replica) -> usize {
     replica.reader().stored_rows(REGION).unwrap().len()
 }
 
-/// Sweeps up what was cleared.
+/// Purges the rows of all deleted collections.
 pub(super) fn sweep(replica: &Replica) {
     let reclaimer = replica.reclaimer();
     for head in reclaimer.ended(REGION) {
@@ -109,7 +109,7 @@ pub(super) fn sweep(replica: &Replica) {
 }
 
 #[test]
-fn elements_are_counted_read_in_order_and_gone_when_the_last_is_removed() {
+fn set_counts_and_orders_its_members_and_is_deleted_with_the_last_one() {
     let (store, replica) = new(1);
     assert_eq!(count(&replica, "k"), None);
     for (member, new) in [("c", true), ("a", true), ("b", true), ("a", false)] {
@@ -143,7 +143,7 @@ fn elements_are_counted_read_in_order_and_gone_when_the_last_is_removed() {
 }
 
 #[test]
-fn rows_that_are_not_committed_yet_are_in_a_range() {
+fn range_reads_include_uncommitted_rows() {
     let (_, replica) = new(1);
     (0..700).for_each(|n| {
         let added = replica.update::<_, (), Fault>(
@@ -210,7 +210,7 @@ fn rows_that_are_not_committed_yet_are_in_a_range() {
 }
 
 #[test]
-fn what_is_read_later_is_as_it_was_when_it_was_asked_for() {
+fn collection_iterator_is_unaffected_by_later_writes() {
     let (_, replica) = new(1);
     let all: Vec<String> = (0..700).map(|n| format!("{n:03}")).collect();
     for (at, member) in all.iter().enumerate() {
@@ -230,7 +230,7 @@ fn what_is_read_later_is_as_it_was_when_it_was_asked_for() {
 }
 
 #[test]
-fn a_large_set_goes_at_once_by_one_small_delta_and_its_rows_later() {
+fn deleting_a_large_set_sends_one_row_and_purges_its_members_later() {
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     (0..100).for_each(|n| {
         apply(
@@ -266,7 +266,7 @@ fn a_large_set_goes_at_once_by_one_small_delta_and_its_rows_later() {
 }
 
 #[test]
-fn what_is_withdrawn_is_in_no_range_of_the_same_draft() {
+fn range_read_omits_an_element_whose_write_was_just_withdrawn() {
     let (_, replica) = new(1);
     add(&replica, "s", "a").unwrap();
     let attempt = add(&replica, "s", "b").unwrap().1.unwrap().0;
@@ -289,9 +289,10 @@ fn what_is_withdrawn_is_in_no_range_of_the_same_draft() {
     assert_eq!(members(&replica, "s"), ["a"]);
 }
 
-/// What others have counted in has to be looked for and told of, row by row, so that what they add unheard counts alone.
+/// The delta must record each counter that another replica has incremented, so that only concurrent increments survive the
+/// deletion.
 #[test]
-fn the_end_of_a_hash_tells_of_each_counter_that_others_have_in_it_and_of_no_other_row() {
+fn deleting_a_small_hash_replicates_only_fields_that_other_nodes_incremented() {
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     let write = |replica: &Replica, field: u64| {
         let write = |draft: &mut Draft| {
@@ -334,7 +335,7 @@ fn the_end_of_a_hash_tells_of_each_counter_that_others_have_in_it_and_of_no_othe
 }
 
 #[test]
-fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
+fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
     let ((store, mine), (_, theirs)) = (new(1), new(2));
     (0..40).for_each(|n| {
         apply(
@@ -373,7 +374,7 @@ fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
     );
 }
 
-/// Three replicas, what is on its way between them, and what should be there.
+/// Three replicas, the deltas in flight between them, and a model of the expected versions.
 pub(super) struct World {
     pub rng: Rng,
     stores: Vec<Arc<MemoryStore>>,
@@ -408,7 +409,7 @@ impl World {
         }
     }
 
-    /// Something else happens than a write: one of eight things.
+    /// Runs the event that `what` (12 to 19) selects: a delivery, sync, purge, tombstone removal or restart.
     pub fn go_on(&mut self, me: usize, what: u64) {
         match what {
             12..=15 if !self.on_the_way.is_empty() => {
@@ -505,7 +506,7 @@ impl World {
             .extend((0..3).filter(|to| *to != me).map(|to| (to, delta.clone())));
     }
 
-    /// Pulls all that differs, as a sync does.
+    /// Runs anti-entropy, copying the differences from replica `from` to replica `to`.
     pub fn sync(&mut self, to: usize, from: usize) {
         let (mine, theirs) = (&self.replicas[to], &self.replicas[from]);
         for replica in [mine, theirs] {
@@ -539,7 +540,7 @@ impl World {
         mine.committer.commit_pending();
     }
 
-    /// Forgets clearings that all have seen.
+    /// Removes the range tombstones that all replicas have seen.
     pub fn forget(&mut self, me: usize) {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
         for head in self.replicas[me].reclaimer().ended(REGION) {
@@ -608,7 +609,7 @@ impl World {
             .collect()
     }
 
-    /// Key summaries are what a count of the rows says, and the tree is made of them.
+    /// Checks key summaries, ranks, indexes and the Merkle tree against the rows.
     pub fn check_facts(&self, of: usize) {
         let replica = &self.replicas[of];
         let state = replica.regions.lock(REGION);
@@ -653,7 +654,7 @@ impl World {
     }
 }
 
-/// Members of sorted sets are found by their scores, and by no others.
+/// Checks that a sorted set's score index matches its members exactly.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
     let mut row_source = replica.reader().rows(state);
     let mut rows = |tag| {
@@ -696,7 +697,7 @@ fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {
 }
 
 #[test]
-fn whatever_is_lost_replicas_end_with_what_was_added_and_not_removed_by_who_had_seen_it() {
+fn replicas_converge_with_observed_remove_semantics_despite_message_loss() {
     check_losses(0..20);
 }
 
@@ -729,7 +730,7 @@ fn check_losses(seeds: std::ops::Range<u64>) {
                 "seed {seed}"
             );
         }
-        // All have seen everything: nothing is left of what was cleared.
+        // All replicas are in sync, so every range tombstone can be purged and removed.
         (0..3).for_each(|of| sweep(&world.replicas[of]));
         (0..3).for_each(|of| world.forget(of));
         std::mem::take(&mut world.on_the_way)
@@ -750,8 +751,8 @@ fn check_losses(seeds: std::ops::Range<u64>) {
 }
 
 #[test]
-fn known_is_what_a_peer_may_say_of_a_row() {
-    // A row of a collection that a clearing hides is answered as gone.
+fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
+    // An element that a range tombstone hides is reported as superseded.
     let (_, replica) = new(1);
     (0..40).for_each(|n| drop(add(&replica, "k", &format!("{n}")).unwrap()));
     let element = RowKey::element(&row("k"), SET.tag(), b"7");
@@ -786,7 +787,7 @@ mod ranks;
 mod long {
     #[test]
     #[ignore = "long: half a minute of CPU"]
-    fn more_seeds_keep_that_too() {
+    fn more_seeds_keep_replicas_consistent_with_the_model() {
         super::check_losses(20..150);
     }
 }

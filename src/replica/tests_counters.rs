@@ -1,5 +1,5 @@
-//! Counters in collections on replicas that lose messages, sync, restart, sweep and forget: an
-//! increment counts unless a replica that had seen it removed its field, or the whole key.
+//! Tests counters in collections under message loss, syncs, restarts and purges. An increment must count unless a replica that
+//! had seen it deleted its field or key.
 
 use super::collections::{World, sweep};
 use super::*;
@@ -7,20 +7,19 @@ use crate::causality::counter::share_of;
 use crate::model::KeyReader;
 
 const KEY: &[u8] = b"a";
-/// So many that what others have counted is not told at once.
+/// Enough fields that deleting the hash does not immediately replicate the other replicas' counter totals.
 const FIELDS: u64 = 90;
 
-/// An increment.
 struct Increment {
     field: String,
     dot: Dot,
-    /// The dot that began its share.
+    /// The first dot of the counter share that this increment belongs to.
     run: Dot,
     by: i64,
     removed: bool,
 }
 
-/// Counters under one key, and what was done to them.
+/// Replicas with a hash of counters, and the history of increments.
 struct Counters {
     world: World,
     counted: Vec<Increment>,
@@ -47,7 +46,7 @@ impl Counters {
         }
     }
 
-    /// Counts in several fields.
+    /// Increments several random fields.
     fn count(&mut self, me: usize) {
         for _ in 0..self.world.rng.below(24) {
             let field = self.world.rng.below(FIELDS).to_string();
@@ -77,7 +76,7 @@ impl Counters {
         }
     }
 
-    /// Removes a field, or all.
+    /// Deletes one field, or the whole key if `field` is `None`.
     fn remove(&mut self, me: usize, field: Option<String>) {
         let (replica, known) = (&self.world.replicas[me], clock(&self.world.replicas[me]));
         let (there, told) = match &field {
@@ -88,7 +87,7 @@ impl Counters {
             None => run(replica, |draft| draft.remove(KEY)).unwrap(),
         };
         if there {
-            // A replica that has seen a share's sum has seen all that had been added by then.
+            // A replica that has seen a counter share's total has implicitly seen all earlier increments of that share.
             let seen: BTreeMap<Dot, u64> = self
                 .counted
                 .iter()
@@ -114,7 +113,7 @@ impl Counters {
             .for_each(|(delta, _)| self.world.tell(me, delta));
     }
 
-    /// What the fields are to show.
+    /// Returns the expected value of each field.
     fn wanted(&self) -> BTreeMap<String, i64> {
         let mut wanted = BTreeMap::new();
         let left = self.counted.iter().filter(|one| !one.removed);
@@ -140,7 +139,7 @@ impl Counters {
 }
 
 #[test]
-fn an_increment_counts_unless_somebody_who_had_seen_it_removed_it() {
+fn increment_counts_unless_a_replica_that_saw_it_deleted_the_field() {
     check_increments(0..6);
 }
 
@@ -169,7 +168,7 @@ fn check_increments(seeds: std::ops::Range<u64>) {
 mod long {
     #[test]
     #[ignore = "long: a minute of CPU"]
-    fn more_seeds_keep_that_too() {
+    fn more_seeds_keep_replicas_consistent_with_the_model() {
         super::check_increments(6..60);
     }
 }

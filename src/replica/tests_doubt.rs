@@ -1,5 +1,4 @@
-//! When an actor may issue dots: proofs, doubts, new actors, and what a mark says of the life
-//! before.
+//! Tests when an actor may issue dots, and how a node detects that it has lost data.
 
 use super::*;
 use crate::causality::RowAnswer;
@@ -35,7 +34,7 @@ fn change(new: impl IntoIterator<Item = Version>, superseded: &[Dot]) -> Delta {
     Delta::of_row(REGION, row("k"), change)
 }
 
-/// Ways in which a peer or a client can name a dot.
+/// The number of ways in which a peer's or client's request can contain a dot.
 const SAYINGS: usize = 17;
 
 fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
@@ -137,7 +136,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
 }
 
 #[test]
-fn a_peer_that_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubted() {
+fn request_with_a_dot_this_node_never_issued_is_refused_and_blocks_writes() {
     for which in 0..SAYINGS {
         let (_, replica) = new(1);
         set(&replica, "k", "v");
@@ -162,7 +161,7 @@ fn a_peer_that_names_a_dot_that_was_not_given_is_refused_and_has_the_actor_doubt
 }
 
 #[test]
-fn a_peer_that_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the_actor_doubted() {
+fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
     let (store, first) = new(1);
     drop(first);
     let before = store.snapshot();
@@ -170,7 +169,7 @@ fn a_peer_that_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the
     forgotten.identity().prove();
     let told = set(&forgotten, "k", "v");
     drop(forgotten);
-    // Whichever of the two begins further above.
+    // Try several random counter gaps, so that either incarnation may start higher.
     for fresh in 3..13 {
         store.restore(&before, true);
         let replica = open(&store, fresh);
@@ -183,7 +182,7 @@ fn a_peer_that_names_a_dot_that_a_life_gave_which_the_disk_has_forgotten_has_the
 }
 
 #[test]
-fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
+fn query_for_an_unissued_dot_signals_data_loss_but_an_empty_response_does_not() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
     assert!(!replica.has(REGION, unissued(&replica)));
@@ -200,7 +199,7 @@ fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
 }
 
 #[test]
-fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_doubt() {
+fn issued_dots_and_dots_of_other_actors_do_not_signal_data_loss() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
     let all = |replica: &Replica, dot| (0..SAYINGS).try_for_each(|which| say(replica, which, dot));
@@ -227,7 +226,7 @@ fn what_was_given_what_a_former_actor_gave_and_what_others_gave_is_no_cause_for_
 }
 
 #[test]
-fn a_region_is_asked_for_its_own_counter() {
+fn dot_issued_only_in_another_region_is_refused() {
     let store = Arc::new(MemoryStore::new());
     let replica = Replica::open(
         store,
@@ -259,7 +258,7 @@ fn a_region_is_asked_for_its_own_counter() {
 }
 
 #[test]
-fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart() {
+fn new_actor_starts_its_dot_counter_at_one_and_continues_after_a_restart() {
     let (store, replica) = new(1);
     incr(&replica, "n", 1);
     assert!(
@@ -296,7 +295,7 @@ fn a_new_actor_counts_from_its_own_beginning_in_every_region_and_over_a_restart(
 }
 
 #[test]
-fn the_mark_is_on_disk_before_the_first_dot_of_a_new_actor() {
+fn new_actor_id_is_durable_before_it_is_used() {
     let (store, replica) = new(1);
     store.fail_writes("full");
     assert!(matches!(
@@ -312,7 +311,7 @@ fn the_mark_is_on_disk_before_the_first_dot_of_a_new_actor() {
 }
 
 #[test]
-fn an_actor_of_a_former_life_gives_no_dot_before_it_is_proven() {
+fn restarted_node_refuses_writes_until_its_actor_id_is_confirmed() {
     let (store, replica) = new(1);
     assert!(
         replica.identity().is_proven(),
@@ -331,7 +330,7 @@ fn an_actor_of_a_former_life_gives_no_dot_before_it_is_proven() {
     set(&replica, "k", "v");
 }
 
-/// Opens a disk after what befell it, and says: actor, amnesiac.
+/// Reopens a store after applying the fault `befall`. Returns the actor id, and whether the node reports possible data loss.
 fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) -> (u64, bool) {
     let store = Arc::new(MemoryStore::new());
     let replica = Replica::open(
@@ -357,7 +356,7 @@ fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) 
 }
 
 #[test]
-fn a_node_that_may_have_lost_something_is_amnesiac() {
+fn startup_flags_possible_data_loss_after_an_unsynced_crash_copy_or_wipe() {
     let (every, always) = (SyncPolicy::EverySec, SyncPolicy::Always);
     assert_eq!(
         after(|_| {}, every, false),
@@ -397,7 +396,7 @@ fn a_node_that_may_have_lost_something_is_amnesiac() {
 }
 
 #[test]
-fn amnesia_lasts_until_it_is_over() {
+fn data_loss_flag_survives_restarts_and_actor_changes_until_recovery() {
     let (store, replica) = new(1);
     drop(replica);
     store.reboot();
@@ -418,7 +417,7 @@ fn amnesia_lasts_until_it_is_over() {
 }
 
 #[test]
-fn a_policy_that_promises_less_comes_into_force_when_the_mark_says_so() {
+fn weaker_fsync_policy_takes_effect_only_after_it_is_recorded_on_disk() {
     let store = Arc::new(MemoryStore::new());
     let replica = Replica::open(
         store.clone(),

@@ -1,9 +1,9 @@
-//! What has expired, as the expiry index has it, against a look at every row.
+//! Tests the expiry index against a scan of all rows.
 
 use super::*;
 use crate::replica::cache::row_cache::decode;
 
-/// What is done to a key, or to all of them.
+/// An operation on one key or on the whole replica.
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Set(Option<u64>),
@@ -12,12 +12,12 @@ enum Step {
     Delete,
     Reap,
     Clear,
-    /// The other replica hears everything that was done here and that it has not heard.
+    /// Delivers all unsent deltas to the other replica.
     Tell,
     Restart,
-    /// All but so many deadlines are spilled.
+    /// Trims the expiry index to this many entries.
     Spill(u64),
-    /// A turn of the reaper looks for one key, and reaps nothing.
+    /// Searches for one expired key without deleting it.
     KeyReader,
 }
 
@@ -90,7 +90,7 @@ impl Side {
             .extend(commit.and_then(|commit| commit.replicated));
     }
 
-    /// Takes the reaper's turns until the index says that nothing is due; answers the keys that they found.
+    /// Deletes expired keys until the index reports none, and returns them.
     fn reap_all(&mut self, now: u64) -> BTreeSet<Bytes> {
         let mut reaped = BTreeSet::new();
         for _ in 0..2_000 {
@@ -106,7 +106,7 @@ impl Side {
         panic!("something stays due after {reaped:?}");
     }
 
-    /// The obvious way.
+    /// Returns the expired keys by scanning every row.
     fn scan(&self, now: u64) -> BTreeSet<Bytes> {
         let clear = self
             .replica
@@ -133,7 +133,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn what_is_due_is_what_a_look_at_every_row_finds(
+    fn expiry_index_finds_the_same_keys_as_a_full_scan(
         steps in proptest::collection::vec((any::<bool>(), any_step(), 0..6u8, 0..30u64), 1..40),
         moments in proptest::collection::vec(0..50u64, 3),
     ) {
@@ -165,9 +165,9 @@ proptest! {
 }
 
 #[test]
-fn spilled_deadlines_take_no_entries_and_their_keys_are_reaped_in_time() {
+fn keys_trimmed_from_the_expiry_index_still_expire_on_time() {
     let mut side = Side::new(1);
-    // A third of them share a slot, and so a few leaves.
+    // A third of the keys share a hash slot, and so only a few Merkle leaves.
     let name = |key: u64| format!("{}{key}", if key.is_multiple_of(3) { "{tag}" } else { "k" });
     for key in 0..600 {
         side.change(Step::Set(Some(10 + key)), &name(key), 0);
@@ -186,7 +186,7 @@ fn spilled_deadlines_take_no_entries_and_their_keys_are_reaped_in_time() {
 }
 
 #[test]
-fn what_is_due_is_found_without_a_look_at_what_is_not() {
+fn expiry_index_returns_only_expired_keys_up_to_the_limit() {
     let (_, replica) = new(1);
     for key in 0..2_000u64 {
         let end = if key % 200 == 0 {
@@ -223,7 +223,7 @@ fn what_is_due_is_found_without_a_look_at_what_is_not() {
 }
 
 #[test]
-fn two_keys_of_one_place_that_end_together_are_both_remembered() {
+fn expiry_index_tracks_two_keys_with_the_same_token_and_deadline() {
     let mut ends = super::super::reclaim::expiry_index::ExpiryIndex::default();
     let token = crate::ring::slot::Token::MAX;
     ends.moved(token, None, Some(5));
@@ -238,7 +238,7 @@ fn two_keys_of_one_place_that_end_together_are_both_remembered() {
 }
 
 #[test]
-fn range_tombstones_that_were_shed_are_listed_again_until_all_are_gone() {
+fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
     let (_, replica) = new(1);
     for key in (0..7).map(|key| [key]) {
         let add = |draft: &mut Draft| {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_hint_and_the_rows_that_it_changes_are_there_together_or_not_at_all() {
+fn hint_and_its_rows_are_committed_together() {
     let (_, writer) = new(1);
     let (store, stand_in) = new(2);
     let delta = set(&writer, "k", "v");
@@ -29,7 +29,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn hints_stay_in_their_order_and_are_counted_over_restarts(steps in proptest::collection::vec((0u8..8, 0usize..6), 1..30)) {
+    fn hints_keep_their_order_and_statistics_across_restarts(steps in proptest::collection::vec((0u8..8, 0usize..6), 1..30)) {
         let (store, mut replica) = new(1);
         let mut kept: BTreeMap<NodeId, Vec<(u64, Delta)>> = BTreeMap::new();
         let mut ms = 0;
@@ -47,7 +47,7 @@ proptest! {
                     let which = which % hints.len();
                     replica.committer.commit_pending();
                     let all = replica.hints().after(owner, None, usize::MAX).unwrap();
-                    // Acknowledged twice, and with what nobody ever kept.
+                    // Include a duplicate and an unknown hint number.
                     replica.hints().forget(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
                     hints.remove(which);
                 }
@@ -93,7 +93,7 @@ proptest! {
 }
 
 #[test]
-fn over_the_limit_rows_are_kept_and_hints_are_not() {
+fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
     let (_, writer) = new(1);
     let (_, stand_in) = new(2);
     stand_in
@@ -128,7 +128,7 @@ fn over_the_limit_rows_are_kept_and_hints_are_not() {
 }
 
 #[test]
-fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
+fn coordinator_can_store_a_hint_from_its_replication_callback() {
     let (_, replica) = new(1);
     let tell = |delta: Delta, _| {
         replica
@@ -149,7 +149,7 @@ fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
 }
 
 #[test]
-fn a_hint_of_an_earlier_program_is_read() {
+fn hint_in_the_old_format_is_readable() {
     let ((_, writer), (store, stand_in)) = (new(1), new(2));
     drop(stand_in);
     let (delta, mut kept) = (set(&writer, "k", "v"), 5u64.to_be_bytes().to_vec());

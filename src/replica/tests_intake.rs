@@ -1,8 +1,8 @@
-//! A store that fails, and one with little room.
+//! Tests a replica whose store has failed or is nearly full.
 
 use super::*;
 
-/// Changes rows in memory only: what is committed of it is another's business.
+/// Runs a command without committing its changes.
 fn change(
     replica: &Replica,
     command: impl FnOnce(&mut Draft) -> Result<(), Fault>,
@@ -16,7 +16,7 @@ fn no_writes<T>(result: Result<T, Fault>) -> bool {
 }
 
 #[test]
-fn what_a_failed_commit_left_in_memory_is_shown_to_nobody() {
+fn writes_of_a_failed_commit_are_invisible_to_clients_and_peers() {
     let (store, replica) = new(1);
     set(&replica, "old", "stored");
     set(&replica, "gone", "stored");
@@ -63,7 +63,7 @@ fn what_a_failed_commit_left_in_memory_is_shown_to_nobody() {
 }
 
 #[test]
-fn a_region_whose_clear_never_reached_the_store_is_not_read() {
+fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
     store.fail_writes("no space left");
@@ -80,7 +80,7 @@ fn a_region_whose_clear_never_reached_the_store_is_not_read() {
 }
 
 #[test]
-fn with_little_room_peers_and_deletions_go_on_and_with_less_nothing_does() {
+fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes() {
     let (_, peer) = new(9);
     let delta = set(&peer, "theirs", "x");
     let (_, replica) = new(1);

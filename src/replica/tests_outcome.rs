@@ -1,8 +1,8 @@
-//! Conflicts, outcomes and withdrawing.
+//! Tests conflict detection, write outcomes and the withdrawal of writes.
 
 use super::*;
 
-/// What a command of the property below does.
+/// A command in the conflict property test.
 #[derive(Debug, Clone, Copy)]
 enum Deed {
     Set,
@@ -37,7 +37,7 @@ fn perform(replica: &Replica, deed: Deed) -> Told {
     done.unwrap().1
 }
 
-/// By what the command had before it: what is seen at the other side and was not there.
+/// The reference model: returns whether `after` has a version outside `known` that conflicts with the command.
 fn surprises(deed: Deed, known: &BTreeSet<Dot>, after: &Cell) -> bool {
     let unknown = |version: &&Version| !known.contains(&version.dot);
     let visible = Visible::of(after.versions(), 0);
@@ -65,7 +65,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn a_conflict_is_what_a_conditional_command_had_not_seen(
+    fn conditional_write_conflicts_exactly_when_it_missed_a_relevant_version(
         history in proptest::collection::vec((any::<bool>(), any_deed(), any::<bool>()), 0..6),
         deed in any_deed(),
     ) {
@@ -90,7 +90,7 @@ proptest! {
 }
 
 #[test]
-fn an_earlier_part_of_a_run_is_nothing_that_a_command_had_not_seen() {
+fn outdated_version_of_a_counter_share_causes_no_conflict() {
     let (one, other) = (new(1).1, new(2).1);
     apply(&other, &incr(&one, "k", 1));
     incr(&one, "k", 1);
@@ -110,7 +110,7 @@ fn an_earlier_part_of_a_run_is_nothing_that_a_command_had_not_seen() {
 }
 
 #[test]
-fn commands_that_look_say_so() {
+fn writes_that_read_existing_data_are_marked_conditional() {
     let (_, replica) = new(1);
     let conditional = |command: &dyn Fn(&mut Draft) -> Result<(), Fault>| {
         run(&replica, command).unwrap().1.unwrap().1
@@ -135,7 +135,7 @@ fn commands_that_look_say_so() {
 }
 
 #[test]
-fn what_lives_alone_stands_and_what_lives_beside_another_is_contested() {
+fn write_outcome_distinguishes_sole_concurrent_and_replaced_versions() {
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
     assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Stands));
@@ -160,11 +160,10 @@ fn what_lives_alone_stands_and_what_lives_beside_another_is_contested() {
     );
 }
 
-/// A value names the one that it continues. Otherwise a deposed coordinator would withdraw its APPEND and apply it
-/// twice.
+/// An appended value refers to the value that it extends. Otherwise a deposed coordinator would withdraw its `APPEND` and apply
+/// it twice.
 #[test]
-fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_between_has_not_arrived()
-{
+fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them() {
     let (one, other) = (new(1).1, new(2).1);
     let append = |replica: &Replica, word: &str| {
         let command = |draft: &mut Draft| {
@@ -190,7 +189,7 @@ fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_betwee
 }
 
 #[test]
-fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
+fn changes_by_other_nodes_are_detected_even_if_they_leave_no_rows() {
     let (one, other) = (new(1).1, new(2).1);
     let last = |delta: &Delta| delta.rows[0].1.new[0].dot;
     let attempt = last(&set(&one, "k", "mine"));
@@ -230,7 +229,7 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
 }
 
 #[test]
-fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
+fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
     let (one, other) = (new(1).1, new(2).1);
     let nx = |draft: &mut Draft| -> Result<bool, Fault> {
         let absent = !draft.exists(b"k")?;
@@ -248,7 +247,7 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().replicated.unwrap();
-    // In either order, and for replicas that the attempt never reached.
+    // The withdrawal must work whether it arrives before or after the withdrawn write.
     for first in [true, false] {
         let third = new(3).1;
         apply(&third, &set(&new(2).1, "k", "theirs"));
@@ -269,7 +268,7 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
 }
 
 #[test]
-fn a_second_attempt_replaces_what_the_first_had_replaced_for_those_who_never_heard_of_it() {
+fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt() {
     let (one, other, third) = (new(1).1, new(2).1, new(3).1);
     let old = set(&other, "k", "old");
     [&one, &third]
@@ -295,7 +294,7 @@ fn a_second_attempt_replaces_what_the_first_had_replaced_for_those_who_never_hea
 }
 
 #[test]
-fn increments_are_not_withdrawn_and_what_a_withdrawn_value_had_seen_of_them_is_not_forgotten() {
+fn withdrawing_a_write_neither_undoes_increments_nor_restores_overwritten_ones() {
     let (one, other) = (new(1).1, new(2).1);
     let mine = incr(&one, "n", 1);
     assert!(mine.only_shares() && !set(&one, "k", "v").only_shares());
@@ -303,7 +302,7 @@ fn increments_are_not_withdrawn_and_what_a_withdrawn_value_had_seen_of_them_is_n
     one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
         .unwrap();
     assert_eq!(text(&one, "n").as_deref(), Some("1"));
-    // A SET replaces another's run, which goes on; the SET is withdrawn as a DEL would be.
+    // A `SET` replaces a counter that another node keeps incrementing. Withdrawing the `SET` must act like a `DEL`.
     apply(&one, &incr(&other, "m", 5));
     let attempt = set(&one, "m", "100");
     let (_, commit) = one

@@ -1,8 +1,8 @@
-//! Which of a peer's rows a pull should have brought.
+//! Tests the check for rows that an anti-entropy pull has missed.
 
 use super::*;
 
-/// What a pull that has compared nothing yet lacks of all that its peer holds.
+/// Returns the peer's rows that the pull has yet to deliver.
 fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
@@ -12,10 +12,9 @@ fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     pulling.missing(&held.rows).unwrap()
 }
 
-/// Concurrent pulls share what they conclude. Otherwise the check of one would restore a row that the other has just
-/// deleted.
+/// Concurrent pulls share their deletions. Otherwise the verification of one would restore a row that the other has just deleted.
 #[test]
-fn what_another_peer_says_to_be_gone_is_not_missing() {
+fn row_deleted_by_a_concurrent_sync_is_not_reported_as_missing() {
     let [me, holds, deleted] = [1, 2, 3].map(|actor| Arc::new(new(actor).1));
     apply(&deleted, &set(&holds, "k", "v"));
     run(&deleted, |draft| draft.remove(b"k")).unwrap();
@@ -43,7 +42,7 @@ fn what_another_peer_says_to_be_gone_is_not_missing() {
 }
 
 #[test]
-fn what_the_store_has_not_got_since_it_failed_is_not_missing() {
+fn check_for_missing_rows_returns_an_error_after_a_failed_commit() {
     let ((store, me), (_, peer)) = (new(1), new(2));
     let (me, delta) = (Arc::new(me), set(&peer, "k", "v"));
     let pulling = me.begin_pull(

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
+/// Checks the cached ranks of the rows with the same key and tag as `kin` against a scan.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
     let (mut row_source, mut ranks) = (replica.reader().rows(state), state.ranks.borrow_mut());
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
@@ -26,7 +26,7 @@ pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
 }
 
 #[test]
-fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_committed() {
+fn ranks_in_a_large_collection_match_a_scan_including_uncommitted_changes() {
     let (_, replica) = new(1);
     let mut rng = Rng::new(3);
     let mut there = BTreeSet::new();
@@ -67,7 +67,7 @@ fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_commi
 }
 
 #[test]
-fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
+fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     let (_, replica) = new(1);
     let mut rng = Rng::new(5);
     let mut there = BTreeSet::new();

@@ -12,12 +12,11 @@ use crate::commands::acl::{CallSite, Denial, UserRecord, Users};
 use crate::peer::{Response, ServerRequest};
 use crate::storage::{StoreError, Ticket};
 
-/// The users of a process. They outlive its node, which is made anew when the store has failed.
+/// The ACL users of a process. They outlive the node, which is recreated after a storage failure.
 pub trait Access: Send + Sync {
-    /// All of them.
     fn all_users(&self) -> &Users;
 
-    /// Takes in records of a peer; answers the commit that stores them.
+    /// Merges user records from a peer. Returns the ticket of the commit that stores them.
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
 
     /// Enforces and stores the changes that were made to [`Access::all_users`], and sends them to all live nodes.
@@ -30,20 +29,20 @@ pub trait Access: Send + Sync {
         request: ServerRequest,
     ) -> BoxFuture<'static, Response>;
 
-    /// Counts and logs that a session was refused something in `command`; answers the error for it.
+    /// Counts and logs an ACL denial of `command`. Returns the error text for the client.
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;
 }
 
-/// Empty until the server has started.
+/// A weak reference to the server's ACL state, set when the server starts.
 pub(super) type AccessSlot = OnceLock<Weak<dyn Access>>;
 
 impl Coordinator {
-    /// Sets the keeper of the ACL users. Only the first call counts.
+    /// Connects the coordinator to the server's ACL users. Later calls have no effect.
     pub fn set_access(&self, access: Weak<dyn Access>) {
         let _ = self.access.set(access);
     }
 
-    /// The keeper of the ACL users; none in a simulated node.
+    /// Returns the interface to the ACL users; `None` in a simulated node.
     pub fn access(&self) -> Option<Arc<dyn Access>> {
         self.access.get()?.upgrade()
     }

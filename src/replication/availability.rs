@@ -1,7 +1,7 @@
-//! Whether commands would find their quorums now, and how many more nodes may fail.
+//! Computes whether commands can currently reach their quorums, and how many more nodes may fail.
 //!
-//! This follows from the view and the configured quorums, so a probe sends and writes nothing.
-//! `tests/cluster/states.rs` compares it with what clients get.
+//! The result is derived from the cluster view and the configured quorums, so a probe sends and writes nothing.
+//! `tests/cluster/states.rs` compares it with the replies that clients get.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,19 +20,17 @@ enum Service {
     ByOwners { may_fail: usize },
 }
 
-/// A part of all keys.
+/// How much of the keyspace is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyShare {
-    /// Not one.
     No,
-    /// Those of some partitions or databases.
+    /// The keys of some partitions or databases.
     Some,
-    /// Every key.
     All,
 }
 
 impl KeyShare {
-    /// Its name in `INFO`.
+    /// Returns the name shown in `INFO`.
     pub fn word(self) -> &'static str {
         match self {
             KeyShare::No => "none",
@@ -41,7 +39,7 @@ impl KeyShare {
         }
     }
 
-    /// Reads what [`KeyShare::word`] wrote.
+    /// Parses the output of [`KeyShare::word`].
     pub fn of_word(word: &str) -> Option<KeyShare> {
         let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
         all.into_iter().find(|share| share.word() == word)
@@ -56,15 +54,13 @@ impl KeyShare {
     }
 }
 
-/// What the clients of one node get with the configured quorums.
+/// The availability of the keyspace to one node's clients, under the configured quorums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Availability {
-    /// Whether half the partitions of database 0 or more can be read and written. Asking for all would make a load balancer
-    /// turn the loss of some keys into the loss of every key.
+    /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
+    /// take every node out of service when only some keys are unavailable.
     pub serves: bool,
-    /// The keys that can be read.
     pub readable: KeyShare,
-    /// The keys that can be written.
     pub writable: KeyShare,
     /// Whether some keys are served only because stand-ins replace their owners.
     pub needs_stand_ins: bool,
@@ -73,7 +69,7 @@ pub struct Availability {
 }
 
 impl Coordinator {
-    /// What this node's clients get now. The view may lag behind the node's `own` health.
+    /// Returns the current availability for this node's clients. `own` is the node's health, which may be newer than the view's.
     pub fn availability(&self, own: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
@@ -100,7 +96,7 @@ impl Coordinator {
         }
     }
 
-    /// The first database of each kind that differs in owners or quorums.
+    /// Returns one database for each distinct combination of owners and quorums.
     fn distinct_databases(&self, view: &ClusterView) -> Vec<Db> {
         let (quorums, mut kinds) = (&self.quorums, BTreeSet::new());
         let is_new = |db: &Db| {
@@ -122,13 +118,13 @@ impl Coordinator {
             return Service::Refused;
         };
         let health = |node: NodeId| match view.nodes.get(&node) {
-            // A single node reads what it has, even after its store has failed.
+            // A single node serves reads even after its store has failed.
             _ if node == view.me => Health {
                 votes: own.votes || view.is_alone(),
                 ..own
             },
             Some(standing) if standing.live => standing.health,
-            // Commands travel through a third node, but a coordinator needs its own links.
+            // A third node can relay commands, but a coordinator needs direct connections to the replicas.
             Some(standing) if standing.via.is_some() && coordinator != view.me => Health::WELL,
             _ => Health::default(),
         };
@@ -136,7 +132,7 @@ impl Coordinator {
         let stores = |node: NodeId| votes(node) && health(node).room != DiskRoom::Full;
         let has_room = |node: NodeId| health(node).room == DiskRoom::Enough;
         let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
-        // A majority that is in reach is waited for, even if it cannot store a term or an intent.
+        // A step waits for a reachable majority of owners instead of using stand-ins, even if those owners cannot store anything.
         let is_stuck =
             is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
         if is_stuck || !is_read && !has_room(coordinator) {
@@ -155,7 +151,7 @@ impl Coordinator {
                 need.zones = need.zones.min(u8::try_from(zones).unwrap_or(u8::MAX));
             }
             let mut of_owners = need;
-            // One of two owners has every committed step, and reads alone.
+            // With two owners, each has every committed step, so a read needs no majority.
             if is_fenced && owners.len() > 2 {
                 of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
             }
@@ -194,7 +190,7 @@ impl Coordinator {
     }
 }
 
-/// How many of `nodes` may fail in the worst order while the rest meet `need`; `None` if they do not meet it now.
+/// Returns how many of `nodes` may fail in the worst order while the rest meet `need`; `None` if they do not meet it now.
 fn spare(view: &ClusterView, nodes: impl Iterator<Item = NodeId>, need: Need) -> Option<usize> {
     if need.zones <= 1 {
         return nodes.count().checked_sub(need.replicas);

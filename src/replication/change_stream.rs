@@ -1,15 +1,15 @@
-//! The stream of changes to each peer.
+//! Sends deltas to each peer as an ordered stream of batches.
 //!
 //! ```text
-//! writes of one turn ─▶ the peer's open batch ─▶ one call ─▶ "all up to n, but for these" ─▶ receipts
+//! concurrent writes ─▶ the peer's open batch ─▶ one call ─▶ "stored up to n, except these" ─▶ receipts
 //! ```
 //!
-//! A write costs its encoding and a [`Receipt`]. The call, the task, the timer and the commit are the batch's. A batch
-//! leaves when all tasks that were ready have had their turn, when it is full, or before any other call to its peer, so the
-//! order of [`Env::call`] holds for both.
+//! Each write costs only its encoding and a [`Receipt`]; a batch shares one call, task, timer and commit. A batch is sent when
+//! all runnable tasks have run, when it is full, or before any other call to its peer, which preserves the ordering of
+//! [`Env::call`].
 //!
-//! The stream is for small deltas to owners that are ready. Hints, repairs and large deltas
-//! are served by calls of their own, and so is a change that its receiver has delayed.
+//! The stream carries small deltas to ready owners. Hints, repairs, large deltas and changes that the receiver has delayed use
+//! separate calls.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -32,7 +32,7 @@ use crate::peer::{
 };
 use crate::storage::Committer;
 
-/// A batch leaves at this size. Its receiver then needs some milliseconds for it.
+/// A batch is sent when it reaches this size, which takes the receiver a few milliseconds to apply.
 const BATCH_BYTES: usize = 64 << 10;
 
 type Call = BoxFuture<'static, Result<Response, CallError>>;
@@ -47,23 +47,23 @@ pub(super) struct ChangeStreams {
     open: Mutex<BTreeMap<NodeId, (BatchWriter, Arc<BatchInFlight>)>>,
 }
 
-/// A batch, from its first change until its answer.
+/// The state of a batch, from its first change until the peer's response.
 #[derive(Default)]
 struct BatchInFlight(Mutex<Flight>);
 
 #[derive(Default)]
 struct Flight {
-    /// Set when it leaves, for its task to take.
+    /// Set when the batch is sent, and taken by the task that awaits the response.
     call: Option<Call>,
     is_late: bool,
     answer: Option<Result<Acknowledgement, CallError>>,
-    /// By the number of their change.
+    /// Indexed by the change's position in the batch.
     waiting: Vec<Option<Waker>>,
-    /// What nobody waits for, and has to be looked at all the same.
+    /// Callbacks that handle the results of changes that no task awaits.
     behind: Vec<Box<dyn FnOnce() + Send>>,
 }
 
-/// A batch in the hands of its task. What is behind it refers to it, and is let go if the task ends with its node.
+/// Drops a batch's callbacks when its task is cancelled at shutdown. They refer to the batch, so the cycle would leak.
 struct Carried(Arc<BatchInFlight>);
 
 impl Drop for Carried {
@@ -73,20 +73,20 @@ impl Drop for Carried {
     }
 }
 
-/// The place of a change in a stream.
+/// A handle for tracking the delivery of one change.
 #[derive(Clone)]
 pub(super) struct Receipt {
     batch: Arc<BatchInFlight>,
     number: u32,
 }
 
-/// How far a change has come.
+/// The delivery state of a change.
 pub(super) enum Delivery {
-    /// It is not answered yet, and the peer has not taken unusually long.
+    /// The response is pending, but not overdue.
     Timely,
-    /// It is not answered, and should be.
+    /// The response is overdue.
     Late,
-    /// It is stored, unless there is an exception.
+    /// The call has ended. `Ok(None)` means that the peer stored the change normally.
     Answered(Result<Option<Exception>, CallError>),
 }
 
@@ -107,7 +107,7 @@ impl ChangeStreams {
         })
     }
 
-    /// Appends a [`Request::Apply`] to a peer's stream.
+    /// Appends a [`Apply`](crate::peer::DeltaRequest::Apply) to a peer's stream.
     pub fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> Receipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
@@ -127,15 +127,15 @@ impl ChangeStreams {
         Receipt { batch, number }
     }
 
-    /// Asks a peer about a row, behind its changes so far: it would otherwise report them as missing.
+    /// Queries a peer about a row. Sends the open batch first, or the peer would report its changes as missing.
     pub fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
         self.close(peer, None);
         self.questions.ask(peer, question)
     }
 
-    /// Sends a peer's open batch, unless `only` names another one.
+    /// Sends a peer's open batch. If `only` is given, sends no batch but that one.
     fn close(&self, peer: NodeId, only: Option<&Arc<BatchInFlight>>) {
-        // Held until the batch has left, or the next one could overtake it.
+        // Hold the lock until the batch is sent, or the next batch could overtake it.
         let mut open = self.open.lock();
         let is_meant = |batch| only.is_none_or(|only| Arc::ptr_eq(only, batch));
         if open.get(&peer).is_some_and(|(_, batch)| is_meant(batch))
@@ -156,7 +156,7 @@ impl ChangeStreams {
         let Some(call) = batch.0.lock().call.take() else {
             return;
         };
-        // This node's own commit, while the batch travels. Each write looks at its outcome.
+        // Commit locally while the batch is in flight. Each write checks the commit's result itself.
         let commit = self.committer.wait(self.committer.last());
         let _ = join(self.await_answer(peer, batch, call), commit).await;
     }
@@ -185,7 +185,7 @@ impl ChangeStreams {
 }
 
 impl BatchInFlight {
-    /// Changes its state, and tells all that wait for it.
+    /// Changes the batch's state, then wakes its waiters and runs its callbacks.
     fn update(&self, change: impl FnOnce(&mut Flight)) {
         let mut flight = self.0.lock();
         change(&mut flight);
@@ -198,7 +198,7 @@ impl BatchInFlight {
 }
 
 impl Receipt {
-    /// How far its change has come. Until that is answered, `waker` is woken when there is news.
+    /// Returns the delivery state. If the response is pending, registers `waker` for the next state change.
     pub fn delivery(&self, waker: &Waker) -> Delivery {
         let mut flight = self.batch.0.lock();
         if let Some(answer) = &flight.answer {
@@ -220,7 +220,7 @@ impl Receipt {
         }
     }
 
-    /// Calls `callback` once its change is answered or late.
+    /// Calls `callback` once the response has arrived or is overdue.
     pub fn then(&self, callback: impl FnOnce() + Send + 'static) {
         let mut flight = self.batch.0.lock();
         if flight.answer.is_none() && !flight.is_late {

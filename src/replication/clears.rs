@@ -1,10 +1,10 @@
-//! Collecting range tombstones, the clocks that deleted collections (see rule 2 (range tombstones)).
+//! Garbage collection of the range tombstones of deleted collections (see rule 2 (range tombstones)).
 //!
 //! Deleting a collection stores the coordinator's clock in the head row, so a replica that receives
 //! a row late knows that it is deleted. Once every owner has seen this tombstone and all dots in
 //! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
 //!
-//! Counters that went on elsewhere at the moment of the end are settled in the same way: see
+//! Counters that another node incremented concurrently with the deletion are reconciled here too: see
 //! [`Replica::take_off`](crate::replica::Replica::take_off).
 
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::{Request, Response, SyncRequest};
 
-/// Counters that are settled in one go.
+/// The number of counters reconciled per batch.
 const AT_ONCE: usize = 200;
 
-/// Removes the range tombstones that all owners have seen, and settles counters.
+/// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
 #[derive(Clone, Copy)]
 pub struct Tombstones<'a> {
     core: &'a CoordinatorCore,
@@ -44,7 +44,7 @@ impl Coordinator {
 }
 
 impl Tombstones<'_> {
-    /// Of these head rows, forgets what every owner has seen. Done by the region's coordinator.
+    /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
     pub async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
         let me = self.core.view.load().me;
         if self.core.view.load().coordinator(region.partition) != Some(me)
@@ -138,14 +138,14 @@ impl Tombstones<'_> {
         Ok(())
     }
 
-    /// What the other owners have seen of a region; none unless all of them say so.
+    /// Fetches the region's clock from each other owner; `None` unless all respond.
     async fn clocks_of_owners(self, region: Region) -> Option<Vec<Clock>> {
         let owners = self.core.view.load().holders(region);
         self.clocks_of(region, owners.into_iter()).await
     }
 
-    /// The region's clocks at the nodes that do not own it and may have stood in. A node that
-    /// refuses may still hold some of it.
+    /// Fetches the region's clock from each non-owner, which may have been a stand-in. Returns `None` if one refuses, since it
+    /// may still hold rows.
     async fn clocks_of_others(self, region: Region) -> Option<Vec<Clock>> {
         let view = self.core.view.load_full();
         let owners = self.core.view.load().holders(region);

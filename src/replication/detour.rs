@@ -1,7 +1,7 @@
-//! A command that meets damaged data on its coordinator is run by another owner.
+//! Retries a command on another owner if it reads damaged data on its coordinator.
 //!
-//! Only a command that had no effect is sent on. It arrives with more than [`MAX_HOPS`], so its receiver runs it and never
-//! sends it back.
+//! Only a command that had no effect is forwarded. Its hop count exceeds [`MAX_HOPS`] on arrival, so the receiver runs it and
+//! never sends it back.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
 use crate::resp::Reply;
 
-/// A command that has been started here, and what it takes to run it elsewhere.
+/// The state needed to retry a command on another owner.
 struct Detour {
     region: Region,
     task: Task,
-    /// The reads that had met damage before it started.
+    /// The count of reads that had failed on damaged data before the command started.
     failed_reads: u64,
 }
 
 impl Coordinator {
-    /// Starts a command here, and has another owner run it if it meets damage.
+    /// Starts a command locally, and retries it on another owner if it reads damaged data.
     pub(super) fn with_detour(
         self: &Arc<Self>,
         region: Region,
@@ -56,11 +56,11 @@ impl Coordinator {
         is_unserved(finished) && self.replica.damage().failed_reads() != detour.failed_reads
     }
 
-    /// A long reply is read only while it is sent, so it may meet damage later.
+    /// Lets a streamed reply resume from another owner. Its rows are read while it is sent, so damage may show only then.
     fn resumable(self: &Arc<Self>, mut detour: Detour, finished: Finished) -> Finished {
         if let (Reply::Long(long), Handler::Read(_)) = (&finished.reply, &detour.task.spec.run) {
             detour.task.until_ms = None;
-            // The coordinator may keep the reply, which must not keep the coordinator.
+            // The coordinator may store the reply, so a strong reference would form a cycle.
             let this = Arc::downgrade(self);
             long.resume_from(Box::pin(async move {
                 Some(Box::pin(this.upgrade()?.take(detour)).await?.reply)
@@ -69,7 +69,7 @@ impl Coordinator {
         finished
     }
 
-    /// The result of the first other owner that serves the command.
+    /// Tries the command on each other live owner until one serves it.
     async fn take(self: Arc<Self>, Detour { region, task, .. }: Detour) -> Option<Finished> {
         let peers = self.view.load().live_holders(region);
         for peer in peers {

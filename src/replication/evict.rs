@@ -1,4 +1,4 @@
-//! Evicting chosen keys. Each is deleted by a command that no client can name, so it is locked, replicated and watched like any `DEL`.
+//! Evicts keys. Each is deleted by an internal command, so it is locked, replicated and watched as with `DEL`.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::model::key_reader::written_ms;
 use crate::replica::Victim;
 use crate::resp::Reply;
 
-/// Deletions that are started before clients get their turn on the thread.
+/// The number of deletions to start before yielding to other tasks.
 const AT_ONCE: usize = 128;
 
 pub(super) static EVICT: Spec = Spec::new(
@@ -47,7 +47,8 @@ fn evict(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 impl Coordinator {
-    /// Evicts keys, and returns whether any is gone. Unless it `insists`, it spares those that were written since they were chosen.
+    /// Evicts keys, and returns whether any is gone. Unless `insists` is set, skips keys that were written after they were
+    /// chosen.
     pub async fn evict(
         self: &Arc<Self>,
         victims: &[Victim],

@@ -16,16 +16,15 @@ use crate::resp::Reply;
 /// The result of a command.
 #[derive(Debug, Clone)]
 pub struct Finished {
-    /// For the client.
     pub reply: Reply,
-    /// What it wrote: for WAIT.
+    /// The dots of the command's writes, for `WAIT`.
     pub wrote: Wrote,
-    /// Whether it was done: for every decision to repeat or undo it.
+    /// Whether the command took effect. Every decision to retry or undo it uses this field.
     pub outcome: CommandOutcome,
 }
 
 impl Finished {
-    /// A command that ran to its end, whatever it replies.
+    /// Returns the result of a command that ran to completion, even if its reply is an error.
     pub fn done(reply: Reply, wrote: impl Into<Wrote>) -> Finished {
         Finished {
             reply,
@@ -34,7 +33,7 @@ impl Finished {
         }
     }
 
-    /// A command that wrote nothing. An error rejects it.
+    /// Returns the result of a command that wrote nothing. An error reply counts as a rejection.
     pub fn reply(reply: Reply) -> Finished {
         let outcome = if reply.is_error() {
             CommandOutcome::NotDone(Obstacle::Rejected)
@@ -48,7 +47,7 @@ impl Finished {
         }
     }
 
-    /// The error of an outcome, with `detail` if its text has a place for one.
+    /// Builds the error reply for `outcome`, including `detail` if the message takes one.
     pub(super) fn failed(outcome: CommandOutcome, detail: impl Display) -> Finished {
         Finished {
             reply: Reply::error(outcome.text(detail)),
@@ -57,22 +56,22 @@ impl Finished {
         }
     }
 
-    /// Nothing was done for want of replicas, and why: trying again is safe.
+    /// Reports that the command had no effect because too few replicas were available. A retry is safe.
     pub fn not_done(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
-    /// It may have been done, or may yet be, and why that is not known.
+    /// Reports that the command may have taken effect, or may still do so.
     pub fn unknown(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
     }
 
-    /// Whether nothing was done for want of replicas.
+    /// Returns whether the command had no effect because too few replicas were available.
     pub fn lacked_replicas(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::NoReplicas)
     }
 
-    /// The reply of a failed command, to be shown inside another error.
+    /// Returns the reply of a failed command, to be shown inside another error.
     pub fn error_text(&self) -> String {
         match &self.reply {
             Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
@@ -80,7 +79,7 @@ impl Finished {
         }
     }
 
-    /// The answer to a peer: with the outcome if the peer can read it.
+    /// Converts the result to a peer response, including the outcome if the peer supports that.
     pub fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
         let Finished {
             reply,
@@ -94,7 +93,7 @@ impl Finished {
             }));
         }
         let wrote = wrote.last();
-        // The sender of an attempt reads outcomes, even if it is no longer a member.
+        // `OtherTerm` is only returned to peers that support outcomes, even if the view lacks them because they have left.
         if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
             Response::Finished {
                 reply,
@@ -106,8 +105,8 @@ impl Finished {
         }
     }
 
-    /// Reads what [`Finished::into_response`] made, here or in 0.2.0; none for any other response. `unfold` takes the
-    /// client's reply out of what the peer sent.
+    /// Inverts [`Finished::into_response`], also for 0.2.0 peers; `None` for any other response. `unfold` extracts the client's
+    /// reply from the peer's.
     pub(super) fn received(
         response: Response,
         unfold: impl FnOnce(Reply) -> Reply,
@@ -172,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_decides_only_where_the_peer_sent_no_outcome() {
+    fn the_outcome_is_parsed_from_error_text_only_if_the_peer_sent_none() {
         let outcome_of = |response: Response| {
             let mut frame = BytesMut::new();
             response.put(&mut frame);

@@ -1,7 +1,7 @@
-//! Answers to a node of 0.2.0 that runs a script command by command.
+//! Compatibility with 0.2.0 nodes, which run scripts command by command.
 //!
-//! Such a node asks another to be the script's standby, gives each write an id, and resends a write whose answer is lost. It
-//! expects replicas to remember the ids. This node remembers none, so it answers `UNKNOWN` wherever a write might be repeated.
+//! A 0.2.0 node asks a peer to be the script's standby, gives each write an id, and resends a write whose response is lost. It
+//! expects replicas to remember the ids. This node stores no ids, so it returns `UNKNOWN` wherever a write might be repeated.
 
 use bytes::BytesMut;
 
@@ -10,22 +10,22 @@ use crate::model::delta::Answered;
 use crate::peer::{FailoverUpdate, IdempotencyId, Response};
 use crate::resp::Reply;
 
-/// Declines to be a standby, and denies running any script that has one.
+/// Handles a 0.2.0 script failover request: declines to be a standby, and reports every script as not running.
 pub fn answer_failover(update: &FailoverUpdate) -> Response {
     match update {
-        // After any other answer, a standby would keep a script from before this node's upgrade forever.
+        // Report "not running", or the standby would forever keep a script that this node ran before its upgrade.
         FailoverUpdate::Runs(_) => Response::Reply {
             reply: Reply::Int(0),
             wrote: None,
         },
-        // Only a `Reply` accepts.
+        // The peer treats any response other than `Reply` as a refusal.
         _ => Response::Done,
     }
 }
 
-/// The answer to a resent write, and to a coordinator that asks about one.
+/// Returns the `UNKNOWN` response to a resent write, or to a 0.2.0 coordinator's query about such a write.
 ///
-/// That coordinator takes it for the write's reply. An abstention would not do: it evaluates the write despite one.
+/// The 0.2.0 coordinator uses this as the write's reply. If this node abstained, that coordinator would run the write again.
 pub fn answer_resent() -> Response {
     Response::Reply {
         reply: unknown(),
@@ -33,8 +33,8 @@ pub fn answer_resent() -> Response {
     }
 }
 
-/// The tag for the delta of a write with an id. Without it, replicas of 0.2.0 would apply the delta, deny knowing the write,
-/// and evaluate it again if this node dies before it answers.
+/// Returns the tag for the delta of a write with an id. Without it, replicas of 0.2.0 would apply the delta, deny knowing the
+/// write, and evaluate it again if this node dies before it answers.
 pub(super) fn tag(id: IdempotencyId) -> Box<Answered> {
     let mut reply = BytesMut::new();
     unknown().put(&mut reply);

@@ -12,13 +12,13 @@ use crate::base::timeouts::replication::HEALED_AFTER;
 use crate::cluster::ClusterView;
 use crate::replica::Intake;
 
-/// What has become of the members since the cluster was last healed.
+/// Tracks which members have restarted or left since the cluster was last fully repaired.
 #[derive(Default)]
 pub(super) struct LostCopies(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Each member's incarnation then. None for this node, if it has started since.
+    /// Each member's incarnation when the cluster was last fully repaired. `None` for this node if it has restarted since.
     incarnations: BTreeMap<NodeId, Option<u64>>,
     whole_since: Option<Instant>,
     healing: Healing,
@@ -29,14 +29,14 @@ struct State {
 pub(super) enum Healing {
     #[default]
     Unknown,
-    /// All members have been up for long enough.
+    /// All members have been up for `HEALED_AFTER`.
     Likely,
-    /// And each has said since that it holds nothing for others.
+    /// All members have been up for `HEALED_AFTER`, and each has since reported that it holds no data as a stand-in.
     Confirmed,
 }
 
 impl LostCopies {
-    /// Follows the members. Must be called regularly.
+    /// Updates the state from the current view. Must be called regularly.
     pub(super) fn observe(&self, view: &ClusterView) {
         let mut state = self.0.lock();
         let is_whole = view.nodes.keys().all(|node| view.counts(*node));
@@ -63,7 +63,7 @@ impl LostCopies {
         }
     }
 
-    /// A stand-in still holds data that owners may lack.
+    /// Restarts the healing timer, because a stand-in still holds data that owners may lack.
     pub(super) fn postpone_healing(&self) {
         self.0.lock().whole_since = None;
         self.doubt();
@@ -73,12 +73,12 @@ impl LostCopies {
         self.0.lock().healing
     }
 
-    /// Stand-ins may hold data.
+    /// Records that stand-ins may hold data.
     pub(super) fn doubt(&self) {
         self.0.lock().healing = Healing::Unknown;
     }
 
-    /// No stand-in holds data.
+    /// Records that no stand-in holds data.
     pub(super) fn confirm_healing(&self) {
         let mut state = self.0.lock();
         if state.healing == Healing::Likely {
@@ -86,7 +86,7 @@ impl LostCopies {
         }
     }
 
-    /// The members that have left or were removed.
+    /// Returns the members that have left or were removed.
     pub(super) fn removed(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let known = state.incarnations.keys().copied();
@@ -95,7 +95,7 @@ impl LostCopies {
             .collect()
     }
 
-    /// The members that have restarted, perhaps with an empty or older disk.
+    /// Returns the members that have restarted, perhaps with an empty or older disk.
     pub(super) fn restarted(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let restarted = view.nodes.iter().filter(|(node, standing)| {
@@ -104,7 +104,8 @@ impl LostCopies {
         restarted.map(|(node, _)| *node).collect()
     }
 
-    /// Whether steps in a region delete the expired keys that they meet: its fence covers every acknowledged extension.
+    /// Returns whether steps may delete the expired keys that they encounter in a region. This requires that the coordinator has
+    /// seen every acknowledged TTL extension.
     pub(super) fn decides_expiry(&self, core: &CoordinatorCore, region: Region) -> bool {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);

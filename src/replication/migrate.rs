@@ -1,4 +1,4 @@
-//! This side of `MIGRATE`: a key is dumped at its coordinator, and later deleted there unless it has changed since.
+//! The source side of `MIGRATE`: a key is dumped at its coordinator, and later deleted there unless it has changed.
 
 use std::sync::Arc;
 
@@ -12,19 +12,18 @@ use crate::model::{Draft, View};
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
-/// A key as it was read.
+/// A key serialized for `MIGRATE`.
 pub struct Dumped {
-    /// Its name.
     pub key: Bytes,
-    /// Its value, as `DUMP` returns it.
+    /// The value in `DUMP` format.
     pub payload: Bytes,
-    /// Its time to live; 0 if it does not expire.
+    /// 0 if the key does not expire.
     pub ttl_ms: i64,
     fingerprint: Bytes,
 }
 
 impl Coordinator {
-    /// Reads a key, if it is there.
+    /// Serializes a key; `None` if it does not exist.
     pub async fn dump(
         self: &Arc<Self>,
         task: &Task,
@@ -50,7 +49,7 @@ impl Coordinator {
         }
     }
 
-    /// Deletes a key; none if it is no longer what was dumped.
+    /// Deletes a dumped key. Returns `None` and keeps the key if it has changed since the dump.
     pub async fn delete_dumped(
         self: &Arc<Self>,
         task: &Task,
@@ -74,7 +73,7 @@ impl Coordinator {
     }
 }
 
-/// `.DUMP key`: payload, time to live and fingerprint.
+/// `.DUMP key`: returns the key's `DUMP` payload, time to live and fingerprint.
 pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let now = view.now();
@@ -91,7 +90,7 @@ pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
     ]))
 }
 
-/// `.DELIF key fingerprint`: whether the key was deleted.
+/// `.DELIF key fingerprint`: deletes the key if its fingerprint matches. Returns 1 if it was deleted.
 pub(super) fn delete_if(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let is_unchanged = fingerprint(&*draft.cell(key)?, draft.now(), 0) == call.arg(2);

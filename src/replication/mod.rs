@@ -1,16 +1,15 @@
-//! The coordinator: what becomes of a command that concerns keys. It finds the coordinating node,
-//! evaluates there, tells the other owners, answers when enough have it; it reads at a quorum and
-//! repairs each replica that was behind.
+//! Coordinates commands that access keys. A command is routed to the coordinating node and evaluated there. A write is sent to
+//! the other owners, and replies once a quorum has stored it. A read queries a quorum, and repairs stale replicas.
 //!
 //! ```text
 //! start ─▶ coordinator of the first key here? ─▶ a majority of owners: a step, see `step`
-//!             │                               └▶ unfenced read: ask R−1 owners, merge, evaluate, repair
-//!             │                                  unfenced write: evaluate, tell N−1 owners, answer at W
-//!             └─ elsewhere: forward as it came
+//!             │                               └▶ unfenced read: query R−1 owners, merge, evaluate, repair
+//!             │                                  unfenced write: evaluate, send to N−1 owners, reply at W
+//!             └─ elsewhere: forward unchanged
 //! ```
 //!
-//! Async over [`Env`](crate::env::Env). Deliberately absent: sockets, RESP bytes, clocks of its
-//! own, and failure detection (a [`ClusterView`] says so).
+//! Time and network access go through [`Env`](crate::env::Env). This module has no sockets, RESP encoding or failure detection;
+//! it reads liveness from a [`ClusterView`].
 
 pub mod access;
 pub mod availability;
@@ -96,32 +95,30 @@ pub use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
 pub use self::wrote::{ConnectionWrites, Wrote};
 
-/// A command on its way.
+/// A command with the context needed to route and run it.
 #[derive(Clone)]
 pub struct Task {
-    /// Its declaration.
     pub spec: &'static Spec,
     /// Name and arguments.
     pub args: Arguments,
-    /// The client's database.
     pub db: Db,
     /// The client's quorums.
     pub quorum: Quorum,
-    /// How often it was forwarded to come here: 0 if a client sent it.
+    /// How many times the command has been forwarded; 0 if it came from a client.
     pub hops: u8,
-    /// The id that a node of 0.2.0 gave the write. It is only passed on: see [`former_scripts`].
+    /// The id that a 0.2.0 node gave the write. This node only passes it on: see [`former_scripts`].
     pub idempotency_id: Option<IdempotencyId>,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
     pub until_ms: Option<u64>,
-    /// Its client's next command on the key is not to wait for its reply: see [`Started::Replicating`].
+    /// Whether the client's next command on the key may start before this one replies: see [`Started::Replicating`].
     pub is_followed: bool,
-    /// How it runs as a step of a cluster.
+    /// Options and state for running the command as a step in a cluster.
     pub step: Option<Box<step::StepState>>,
 }
 
 impl Task {
-    /// A command that begins here.
+    /// Creates a task that originates on this node.
     pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
         Task {
             spec,
@@ -136,7 +133,6 @@ impl Task {
         }
     }
 
-    /// The command as its handler sees it.
     pub fn call(&self) -> Call<'_> {
         Call {
             spec: self.spec,
@@ -148,38 +144,37 @@ impl Task {
 /// A command that may change rows.
 type WriteCommand = fn(&Call, &mut Draft) -> Answer;
 
-/// How far a command came at once.
+/// The state of a command after its synchronous part has run.
 pub enum Started {
-    /// It is answered.
+    /// The reply is ready.
     Done(Finished),
-    /// It is answered once the store has it.
+    /// The reply may be sent once the ticket's commit is stored.
     Committed(Finished, Ticket),
     /// The command waits for other nodes.
     Later(BoxFuture<'static, Finished>),
-    /// A command that [is followed](Task::is_followed) has its place before all later commands on its key. It waits for
-    /// its replicas.
+    /// A [pipelined](Task::is_followed) command waits for its replicas. It is already ordered before later commands on its key,
+    /// so those may start.
     Replicating(BoxFuture<'static, Finished>),
 }
 
-/// Routes, reads and writes commands. It dereferences to the core that it shares with its parts.
+/// Routes and runs commands. Dereferences to the core that it shares with its components.
 pub struct Coordinator {
     core: Arc<CoordinatorCore>,
     /// Notified when slots move to other nodes.
     slots_moved: Arc<Notify>,
-    /// How fast peers answer.
     peer_latencies: Arc<PeerLatencies>,
     /// The peers' monotonic clocks.
     uptimes: Uptimes,
     lost_copies: Arc<lost_copies::LostCopies>,
-    /// What is being coordinated or forwarded.
+    /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
-    /// What clients may write before eviction has to catch up.
+    /// The bytes that clients may write before they must wait for eviction.
     credit: Arc<write_credit::WriteCredit>,
-    /// Fan-outs that continue after their reply.
+    /// Limits the replication that continues after the client has its reply.
     behind: Arc<Budget>,
-    /// The scripts that this node has met.
+    /// The cached and running scripts.
     scripts: Arc<Scripts>,
-    /// The functions that it has read.
+    /// The cached function libraries.
     libraries: Libraries,
     /// Watched keys that were written without being changed.
     watched: Arc<scripts::watched::Watched>,
@@ -187,19 +182,18 @@ pub struct Coordinator {
     waiters: Arc<Waiters>,
     /// Long replies that clients of other nodes are reading.
     long_replies: LongReplies,
-    /// What exports read from this node.
+    /// The export streams that this node serves.
     feeds: export::Feeds,
     /// The terms under which this node coordinates.
     terms: Arc<HeldTerms>,
-    /// The read leases that it holds.
+    /// The read leases that this node holds.
     leases: Arc<HeldLeases>,
-    /// The read leases that it has given.
     given_leases: Arc<GivenLeases>,
-    /// Lends and fetches what is large.
+    /// Transfers large values between nodes.
     transfers: Arc<Transfers>,
-    /// Locks, fences and ballots.
+    /// The state of steps: key locks, fences and pending votes.
     steps: step::StepTables,
-    /// Pulls from other replicas.
+    /// Anti-entropy with other replicas.
     syncs: Arc<Syncs>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
@@ -218,7 +212,6 @@ impl Deref for Coordinator {
 }
 
 impl Coordinator {
-    /// A coordinator over what it is given.
     pub fn new(
         env: Arc<dyn Env>,
         replica: Arc<Replica>,
@@ -310,17 +303,15 @@ impl Coordinator {
         }
     }
 
-    /// Lowers the bytes of the commands under way, of the deltas that are replicated behind their replies, and of the
-    /// scripts that are kept.
+    /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
     pub fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
         self.scripts.keep_at_most(scripts);
         self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
         self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
     }
 
-    /// The deadline, on the clock of `node`, for starting a request that this node awaits for
-    /// `timeout` and at most until `until_ms`. `None` if that clock is unknown: the peer has not
-    /// answered yet.
+    /// Returns the deadline, on the clock of `node`, for starting a request that this node awaits for `timeout` and at most until
+    /// `until_ms`. `None` if that clock is unknown: the peer has not answered yet.
     pub(super) fn until(
         &self,
         node: NodeId,
@@ -334,7 +325,7 @@ impl Coordinator {
         )
     }
 
-    /// Lets a command of several parts go on to its end, even if the client that asked for it leaves in between.
+    /// Runs `work` in its own task, so that it completes even if the client disconnects.
     pub fn detached(
         &self,
         work: impl Future<Output = Finished> + Send + 'static,
@@ -418,7 +409,6 @@ impl Coordinator {
     }
 }
 
-/// Name and arguments as bytes.
 fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {
     args.into_iter().collect()
 }

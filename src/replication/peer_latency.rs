@@ -1,12 +1,12 @@
 //! Peer latency and hedging.
 //!
-//! How fast each peer answers, and what follows from that: how long to wait for one before another is asked the same
-//! (a hedge), and how long one may take before its replica slot is given to a stand-in.
+//! Each peer's measured latency determines when a request is also sent to another peer (a hedge), and when a stand-in replaces
+//! the peer.
 //!
-//! What a peer did not answer is noted with the time that it was waited for: it took at least that long. Hedges are
-//! bounded by how much is asked at all, so that a cluster which is slow as a whole is not asked twice for everything.
+//! An unanswered request is recorded with the time waited, as a lower bound. Hedges are limited to a fraction of all requests, so
+//! that they do not double the load of a slow cluster.
 //!
-//! No clock in here: the caller measures.
+//! The caller measures all durations; this module reads no clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,27 +17,25 @@ use crate::base::id::NodeId;
 use crate::base::latency::DecayingWindow;
 use crate::base::timeouts::replication::LEAST_HEDGE;
 
-/// What is known of a peer rests on about so many answers.
+/// The approximate number of samples that a peer's estimate is based on.
 const MEMORY: f32 = 512.0;
-/// With fewer than this, a peer's percentile is anybody's guess.
+/// The minimum number of samples for a percentile.
 const TOO_FEW: f32 = 16.0;
-/// Answers between two looks at the percentile.
+/// The number of samples between updates of the percentile.
 const UPDATE_EVERY: u32 = 16;
-/// What a new answer weighs in the mean.
+/// The weight of a new sample in the moving average.
 const WEIGHT: f64 = 1.0 / 16.0;
 
-/// How many times its percentile a peer may take before a stand-in replaces it, and the least time
-/// that it always gets.
+/// A stand-in replaces a peer after this multiple of its p99 latency, but not before `LEAST_FORBEARANCE`.
 const FORBEARANCE: u32 = 8;
 const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
-/// The fraction of the timeout that is left for a stand-in.
+/// A peer gets at most the timeout divided by this, which leaves time to try a stand-in.
 const LEFT: u32 = 3;
 
-/// The fraction of a hedge that each request earns, and how many hedges can be saved up.
+/// The token bucket for hedges: each request adds `EARNED` tokens, up to `SAVED`.
 const EARNED: f64 = 0.05;
 const SAVED: f64 = 10.0;
 
-/// The latency of one peer.
 #[derive(Debug, Clone, Default)]
 pub struct PeerLatency {
     times: DecayingWindow,
@@ -47,7 +45,7 @@ pub struct PeerLatency {
 }
 
 impl PeerLatency {
-    /// Records how long an answer took, or was waited for in vain.
+    /// Records a response time, or the time waited for a response that never came.
     pub fn note(&mut self, took: Duration) {
         if self.times.weight() >= MEMORY {
             self.times.fade(0.5);
@@ -71,28 +69,27 @@ impl PeerLatency {
         }
     }
 
-    /// How long an answer takes lately, in the mean; none before the first.
+    /// Returns the moving average of the latency; `None` without samples.
     pub fn mean(&self) -> Option<Duration> {
         (self.times.weight() >= 1.0).then(|| Duration::from_secs_f64(self.mean_s))
     }
 
-    /// The 99th percentile of the peer's latency; `None` with too few samples.
+    /// Returns the 99th percentile of the peer's latency; `None` with too few samples.
     pub fn p99(&self) -> Option<Duration> {
         self.p99
     }
 }
 
-/// The latencies of all peers.
 #[derive(Debug)]
 pub struct PeerLatencies {
-    /// What `peer-timeout` allows.
+    /// The peer timeout.
     most: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
     hedges: Mutex<f64>,
 }
 
 impl PeerLatencies {
-    /// No samples yet; `most` is the longest wait for a peer.
+    /// Creates an empty table. `most` is the peer timeout.
     pub fn new(most: Duration) -> PeerLatencies {
         PeerLatencies {
             most,
@@ -101,17 +98,16 @@ impl PeerLatencies {
         }
     }
 
-    /// Records how long an answer of `peer` took, or was waited for in vain.
+    /// Records a response time of `peer`, or the time waited for a response that never came.
     pub fn note(&self, peer: NodeId, took: Duration) {
         self.peers.lock().entry(peer).or_default().note(took);
     }
 
-    /// What is known of `peer`.
     pub fn of(&self, peer: NodeId) -> PeerLatency {
         self.peers.lock().get(&peer).cloned().unwrap_or_default()
     }
 
-    /// How long to wait for `peer` before another is asked the same: about its 99th percentile.
+    /// Returns how long to wait for `peer` before sending the request to another peer too: about its p99 latency.
     pub fn hedge_after(&self, peer: NodeId) -> Duration {
         let unknown = self.most / 4;
         self.p99(peer)
@@ -120,7 +116,7 @@ impl PeerLatencies {
             .min(self.most / 2)
     }
 
-    /// How long `peer` may take before a stand-in is told in its place: far longer than it takes, as far as that is known.
+    /// Returns how long to wait for `peer` before sending the write to a stand-in: a multiple of its p99 latency.
     pub fn give_up_after(&self, peer: NodeId) -> Duration {
         let far = self.p99(peer).map_or(self.most, |p99| p99 * FORBEARANCE);
         far.max(LEAST_FORBEARANCE).min(self.most / LEFT)
@@ -132,7 +128,7 @@ impl PeerLatencies {
         *hedges = (*hedges + EARNED).min(SAVED);
     }
 
-    /// Whether one more hedge is within bounds; if so, it is counted.
+    /// Takes one hedge from the budget. Returns false if the budget is exhausted.
     pub fn may_hedge(&self) -> bool {
         let mut hedges = self.hedges.lock();
         let may = *hedges >= 1.0;
@@ -166,8 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_of_which_nothing_is_known_gets_a_quarter_of_its_time_before_a_hedge_and_a_third_for_its_replica_slot()
-     {
+    fn a_peer_with_few_latency_samples_gets_fixed_fractions_of_the_timeout() {
         let peer_latencies = after([MS; 3]);
         assert_eq!(
             (
@@ -183,8 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_peer_is_hedged_after_about_its_percentile_and_keeps_its_replica_slot_for_much_longer()
-    {
+    fn a_fast_peer_is_hedged_at_its_p99_latency_and_replaced_much_later() {
         let mixed = (0..1000).map(|at| if at % 50 == 0 { 20 * MS } else { 2 * MS });
         let peer_latencies = after(mixed);
         let hedge = peer_latencies.hedge_after(PEER);
@@ -197,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_slows_down_is_waited_for_longer_and_forgiven_once_it_is_fast_again() {
+    fn the_hedge_delay_rises_and_falls_with_peer_latency() {
         let peer_latencies = after([2 * MS; 2000]);
         assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
         (0..50).for_each(|_| peer_latencies.note(PEER, 200 * MS));
@@ -212,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn hedges_are_a_small_part_of_what_is_asked() {
+    fn hedges_are_limited_to_about_five_percent_of_requests() {
         let peer_latencies = PeerLatencies::new(MOST);
         let hedged = (0..1000).filter(|_| {
             peer_latencies.asked();
@@ -224,7 +218,7 @@ mod tests {
 
     proptest! {
             #[test]
-            fn whatever_a_peer_does_its_times_keep_their_bounds(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
+            fn hedge_and_give_up_delays_stay_within_bounds_for_any_latencies(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
                 let peer_latencies = after(times.into_iter().map(Duration::from_micros));
     let hedge = peer_latencies.hedge_after(PEER);
     let replica_slot = peer_latencies.give_up_after(PEER);

@@ -1,7 +1,7 @@
-//! The questions that reads of one turn have for a peer: one message, and one answer.
+//! Batches the row queries of concurrent reads into one request per peer.
 //!
-//! A message leaves when all tasks that were ready have had their turn, when it is full, or before anything else that is
-//! sent to its peer. An answer that would be large or late is left out, and its question is then asked alone.
+//! A batch is sent when all runnable tasks have run, when it is full, or before any other request to its peer. The peer omits
+//! large or slow results, and those queries are resent individually.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::causality::RowAnswer;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response, RowQuestion, SyncRequest};
 
-/// A message leaves with this many questions, or with keys of this many bytes.
+/// A batch is full at this many queries, or this many bytes of keys.
 const FULL: (usize, usize) = (256, 64 << 10);
 
-/// The questions that have not left yet.
+/// The unsent row queries for each peer.
 pub(super) struct Questions {
     env: Arc<dyn Env>,
     open: Mutex<BTreeMap<NodeId, Unsent>>,
@@ -38,7 +38,7 @@ impl Questions {
         Arc::new(Questions { env, open })
     }
 
-    /// Asks a question, and answers as the peer would answer a [`Request::Row`].
+    /// Adds a query to the peer's batch. The response is the same as for a [`Row`](crate::peer::SyncRequest::Row).
     pub fn ask(
         self: &Arc<Self>,
         peer: NodeId,
@@ -70,7 +70,7 @@ impl Questions {
         })
     }
 
-    /// Sends the questions for a peer, if there are any.
+    /// Sends the peer's open batch, if any.
     pub fn close(&self, peer: NodeId) {
         let Some(unsent) = self.open.lock().remove(&peer) else {
             return;
@@ -85,7 +85,7 @@ impl Questions {
             };
             for ((asker, question), answer) in unsent.askers.into_iter().zip(questions).zip(answers)
             {
-                // A read may have heard enough from others.
+                // The read may already have its quorum and have dropped the receiver.
                 let _ = asker.send(answer.ok_or(question));
             }
         }));
@@ -100,10 +100,10 @@ mod tests {
     use super::*;
     use crate::base::id::{Db, Partition, Region};
 
-    /// Peers that answer with a row's length as its digest, and leave out the answers about long rows.
+    /// Mock peers that return a row key's length as its digest, and omit long keys from batched responses.
     #[derive(Default)]
     struct AnsweringPeers {
-        /// Of each message: its peer, and how many questions it had; 0 for one that was asked alone.
+        /// The peer and query count of each request; the count is 0 for an unbatched query.
         messages: Mutex<Vec<(u64, usize)>>,
     }
 
@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    /// Asks peers about rows of these lengths in one turn. Answers the digests, and the messages that it took.
+    /// Runs concurrent queries, given as (peer, key length). Returns the digests and the requests sent.
     async fn ask_all(asked: &[(u64, usize)]) -> (Vec<Option<u128>>, Vec<(u64, usize)>) {
         let peers = Arc::new(AnsweringPeers::default());
         let questions = Questions::new(peers.clone());
@@ -176,21 +176,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_questions_of_a_turn_reach_each_peer_in_one_message() {
+    async fn concurrent_row_queries_are_batched_into_one_request_per_peer() {
         let (digests, messages) = ask_all(&[(1, 3), (2, 4), (1, 5), (AWAY, 6), (1, 7)]).await;
         assert_eq!(digests, [Some(3), Some(4), Some(5), None, Some(7)]);
         assert_eq!(messages, [(1, 3), (2, 1), (AWAY, 1)]);
     }
 
     #[tokio::test]
-    async fn a_question_that_was_left_out_is_asked_alone() {
+    async fn a_query_omitted_from_a_batched_response_is_resent_individually() {
         let (digests, messages) = ask_all(&[(1, 3), (1, 400), (1, 5)]).await;
         assert_eq!(digests, [3, 400, 5].map(Some));
         assert_eq!(messages, [(1, 0), (1, 3)]);
     }
 
     #[tokio::test]
-    async fn a_full_message_leaves_at_once() {
+    async fn row_queries_beyond_the_batch_limit_go_in_a_second_request() {
         let (digests, messages) = ask_all(&[(1, 3); FULL.0 + 2]).await;
         assert_eq!(digests, [Some(3); FULL.0 + 2]);
         assert_eq!(messages, [(1, 2), (1, FULL.0)]);

@@ -1,4 +1,4 @@
-//! How many replicas must answer, and which: as a command asks for, else its connection, else its database.
+//! Quorum sizes. A command's own options override those of its connection, which override those of its database.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -8,15 +8,14 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::ReplicaSlot;
 use crate::commands::core::session::Quorum;
 
-/// How many replicas answer a read and a write of each database, and whether stand-ins count, unless the client says
-/// otherwise.
+/// The default R, W and strictness of each database, which clients may override.
 pub struct Quorums {
     databases: Vec<Setting>,
-    /// In how many zones a write must be.
+    /// The number of zones that must store a write.
     zones: AtomicU8,
 }
 
-/// What a database is set to.
+/// The configured quorums of one database.
 struct Setting {
     read: AtomicU8,
     write: AtomicU8,
@@ -26,13 +25,13 @@ struct Setting {
 /// The quorum that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Need {
-    /// How many replicas: R or W, and no more than there are owners.
+    /// R or W, capped by the number of owners.
     pub replicas: usize,
     /// R or W as requested, not capped by the number of owners.
     pub asked: usize,
-    /// In how many zones it must be, or in as many as there are owners in.
+    /// The number of zones that must store a write. At most the zones that have owners are required.
     pub zones: u8,
-    /// Only owners count.
+    /// If set, stand-ins do not count toward the quorum.
     pub strict: bool,
 }
 
@@ -56,13 +55,13 @@ impl Need {
         }
     }
 
-    /// Whether a majority of `owners` may not be enough.
+    /// Returns whether this quorum may need more than a majority of `owners`.
     pub fn exceeds_majority(&self, owners: usize) -> bool {
         self.replicas > owners / 2 + 1 || self.zones > 1
     }
 
-    /// Whether enough replicas have something: of the owners in force, and of the others while they change. `owners` says
-    /// how many there are on each side.
+    /// Returns whether the quorum is met among the current owners (side 0) and, during a layout change, the pending owners (side
+    /// 1). `owners` and `have` give each side's size and acknowledgements.
     pub fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
         let enough =
             |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
@@ -70,12 +69,12 @@ impl Need {
     }
 }
 
-/// How many owners of a region meet every quorum of `write` of them: N − W + 1. Where there are fewer than W all are a quorum.
+/// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
 pub fn to_meet_all(owners: usize, write: usize) -> usize {
     owners + 1 - write.min(owners).max(1)
 }
 
-/// In how many zones a write is, and in how many it has to be.
+/// How many zones have stored a write, and how many must.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{have} of {due} zones")]
 pub struct ZoneCount {
@@ -126,8 +125,8 @@ impl Quorums {
         }
     }
 
-    /// Sets R and W of all databases, with the exceptions in `own` (database, R, W). No database
-    /// has an intermediate value meanwhile.
+    /// Sets R and W of all databases, with the overrides in `own` (database, R, W). An overridden database never briefly has the
+    /// defaults.
     pub fn set(&self, read: u8, write: u8, own: &[(u8, u8, u8)]) {
         for (at, setting) in self.databases.iter().enumerate() {
             let own = own.iter().find(|(db, ..)| usize::from(*db) == at);
@@ -137,12 +136,12 @@ impl Quorums {
         }
     }
 
-    /// Sets in how many zones a write must be.
+    /// Sets the number of zones that must store a write.
     pub fn set_zones(&self, zones: u8) {
         self.zones.store(zones, Ordering::Relaxed);
     }
 
-    /// In which databases only owners count.
+    /// Sets which databases use strict quorums, in which stand-ins do not count.
     pub fn set_strict(&self, is_strict: impl Fn(Db) -> bool) {
         for (at, setting) in self.databases.iter().enumerate() {
             setting
@@ -151,12 +150,12 @@ impl Quorums {
         }
     }
 
-    /// What a command needs for a read: never more replicas than there are owners, never none.
+    /// Returns a command's read quorum, between 1 and the number of owners.
     pub fn read(&self, task: &Task, owners: usize) -> Need {
         self.read_with(task.db, task.quorum, owners)
     }
 
-    /// The quorum of a read of `db` whose client asks for `quorum`.
+    /// Returns the quorum of a read of `db` whose client asks for `quorum`.
     pub fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
         Need::of(
             quorum.read.unwrap_or(self.read_of(db)),
@@ -165,12 +164,11 @@ impl Quorums {
         )
     }
 
-    /// The quorum that a command needs for a write.
     pub fn write(&self, task: &Task, owners: usize) -> Need {
         self.write_with(task.db, task.quorum, owners)
     }
 
-    /// The quorum of a write to `db` whose client asks for `quorum`.
+    /// Returns the quorum of a write to `db` whose client asks for `quorum`.
     pub fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
         let asked = quorum.write.unwrap_or(self.write_of(db));
         Need {
@@ -179,18 +177,18 @@ impl Quorums {
         }
     }
 
-    /// What a write to all of a database needs.
+    /// Returns a database's default write quorum, as used by `FLUSHDB`.
     pub fn write_all(&self, db: Db, owners: usize) -> Need {
         self.write_with(db, Quorum::PLAIN, owners)
     }
 
-    /// The R that a database is set to.
+    /// Returns a database's configured R.
     pub fn read_of(&self, db: Db) -> u8 {
         self.of(db)
             .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
     }
 
-    /// The least W that any database is set to but for those `dbs_with_own_n`, if there are others.
+    /// Returns the smallest configured W. Ignores `dbs_with_own_n`, unless they are the only databases.
     pub fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
         let numbered = || {
             self.databases
@@ -207,13 +205,13 @@ impl Quorums {
         others.or_else(|| least(&mut numbered())).unwrap_or(1)
     }
 
-    /// W of a database as it is set.
+    /// Returns a database's configured W.
     pub fn write_of(&self, db: Db) -> u8 {
         self.of(db)
             .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
-    /// Whether only owners count in a database as it is set.
+    /// Returns whether a database is configured for strict quorums.
     pub fn is_strict(&self, db: Db) -> bool {
         self.of(db)
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
@@ -239,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn every_quorum_is_met_by_one_of_those_that_are_heard() {
+    fn intersecting_every_write_quorum_takes_n_minus_w_plus_one_owners() {
         for (owners, write, met) in [
             (3, 2, 2),
             (3, 1, 3),
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_goes_by_its_own_quorum_then_by_that_of_its_database_then_by_that_of_all() {
+    fn command_quorums_override_database_quorums_which_override_the_default() {
         let quorums = Quorums::new(16, 2, 2);
         quorums.set(2, 2, &[(3, 1, 3)]);
         let unasked = task(3, Quorum::default());
@@ -298,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn stand_ins_count_unless_the_command_or_else_its_database_says_otherwise() {
+    fn quorums_are_sloppy_by_default_and_a_command_overrides_its_database() {
         let quorums = Quorums::new(16, 2, 2);
         let asks = |strict| Quorum {
             strict,

@@ -1,11 +1,9 @@
-//! A read: ask other replicas what this one lacks until R have answered, merge, evaluate, and
-//! repair each replica that was behind.
+//! Quorum reads: query replicas until R have responded, merge their versions, evaluate the command, and repair stale replicas.
 //!
-//! One round trip: the question carries this replica's dots of the row, which for a head row are
-//! its digest; the answer says what is missing here, what of it is gone, and what the peer has not
-//! seen. A replica that is slow is not waited for: the next replica is asked as well.
+//! A read takes one round trip. The query carries the row's local dots. The response lists the versions missing locally, the dots
+//! that were superseded, and the dots that the peer has not seen. If a replica is slow, the next one is queried too.
 //!
-//! A coordinator that holds [leases](super::lease) asks nobody.
+//! A coordinator that holds [leases](super::lease) reads locally.
 //!
 //! The answer for a head row includes the digest of the key's elements. If that differs, they are compared by range
 //! digests and merged, without joining clocks.
@@ -48,23 +46,23 @@ use crate::replica::Demand;
 use crate::replication::load::Entered;
 use crate::resp::Reply;
 
-/// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
-/// ones are left to syncs.
+/// The largest collection, in rows, that a read repairs if this node already has all acknowledged writes. Larger ones are left to
+/// anti-entropy.
 const LEVELLED: u64 = 16_384;
 
-/// Why a command is refused whose rows gain versions faster than peers can be asked about them.
+/// The error for a command whose rows receive new versions faster than peers can be queried about them.
 const KEEPS_CHANGING: &str = "other nodes keep changing this key";
 
 /// A command that changes nothing.
 type ReadCommand = fn(&Call, &mut View) -> Answer;
 
-/// What one peer answered about the rows it was asked about; nothing if it did not, or does not count.
+/// One peer's results for the queried rows; `None` if the peer failed or does not vote.
 type PeerAnswers = (NodeId, Option<Vec<Answered>>);
 
-/// A peer's answer about a row, and the digest that the key's other rows had here when it was asked.
+/// A peer's result for a row, and the local digest of the key's elements at the time of the query.
 type Answered = (RowAnswer, u128);
 
-/// Rows with what a peer answered about each.
+/// Row keys with a peer's result for each.
 struct AnsweredRows<'a>(&'a [Bytes], &'a mut [Answered]);
 
 impl Versions for AnsweredRows<'_> {
@@ -84,12 +82,12 @@ fn has_large(versions: &[Version]) -> bool {
         .any(|version| version.payload.text().and_then(Text::large).is_some())
 }
 
-/// A question to some peers of which enough must answer.
+/// The state of a quorum query in progress.
 struct Question<'a> {
     region: Region,
     rows: &'a [Bytes],
     asked: FuturesUnordered<BoxFuture<'a, PeerAnswers>>,
-    /// Peers that have answered and know nothing more.
+    /// Peers whose responses are merged and count toward the quorum.
     responders: Nodes,
     /// Peers that have not answered, and when each was asked.
     pending: SmallVec<[(NodeId, Instant); 4]>,
@@ -97,7 +95,7 @@ struct Question<'a> {
     left: std::slice::Iter<'a, NodeId>,
     /// Peers that were asked because others were slow.
     hedges: Nodes,
-    /// The last dot that this node had issued when it began to ask.
+    /// The last dot that this node issued before the query began.
     last_own: Dot,
     vetted: Vetted,
 }
@@ -111,24 +109,24 @@ impl Question<'_> {
 
 /// Which peers to ask about rows, and how.
 pub(super) struct Asking {
-    /// How many others must answer.
+    /// The number of peers that must respond.
     pub others: usize,
     /// The peers in order: the first `others` are asked at once, the rest in place of failed or
     /// slow ones.
     pub candidates: Nodes,
-    /// How long to wait in all.
+    /// The timeout of the whole query.
     pub timeout: Duration,
-    /// A replica that was behind counts only when it has what it lacked.
+    /// If set, a stale replica counts toward the quorum only after its read repair succeeds.
     pub repairs: bool,
 }
 
-/// What came of a peer's answers.
+/// The result of merging a peer's response.
 struct Merged {
     /// The read repair that was sent to the peer.
     repair: Option<fan_out::Call>,
-    /// Head rows of keys of which other rows differ, as their digests say.
+    /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
-    /// More of those, whose keys have more than [`LEVELLED`] rows.
+    /// Like `differing`, for keys with more than [`LEVELLED`] rows.
     large: Vec<Bytes>,
 }
 
@@ -206,8 +204,8 @@ impl QuorumReader {
                     Ok(responders) => responders,
                     Err(fault) => return Finished::not_done(fault),
                 };
-                // The peers omitted the versions that were in memory here, and the store has failed
-                // to keep them.
+                // After a local storage failure, the read may lack versions that peers omitted because this node had them in
+                // memory.
                 let why = if was_sound && this.core.replica.intake().check_sound().is_err() {
                     "the store of this node has just failed".to_owned()
                 } else if responders.len() < asking.others {
@@ -237,7 +235,8 @@ impl QuorumReader {
         }))
     }
 
-    /// Reads under leases, unless this node turns out to have lost something, or has to delete an expired key first.
+    /// Reads locally under leases. Returns `None` if leases are lacking, the node may have lost data, or an expired key must be
+    /// deleted first.
     #[inline]
     pub(super) fn read_if_leased(
         &self,
@@ -289,8 +288,7 @@ impl QuorumReader {
         self.core.once_stored(finished, Some(region), had_failed)
     }
 
-    /// Whether this node counts for a read, and which peers to ask besides: owners first, then
-    /// stand-ins.
+    /// Returns whether this node counts for a read, and which peers to ask besides: owners first, then stand-ins.
     pub(super) fn to_read(
         &self,
         view: &ClusterView,
@@ -298,7 +296,7 @@ impl QuorumReader {
         need: Need,
     ) -> (Option<NodeId>, Asking) {
         let replica_slots = view.replica_slots(region);
-        // Nobody else is there to be asked: what this node has in its store is all there is, also when that has failed.
+        // A single node has no peer to query, so it reads its own store even after a storage failure.
         let counts_here =
             |replica_slot: &ReplicaSlot| replica_slot.counts(0, need.strict) || view.is_alone();
         let here = replica_slots
@@ -318,8 +316,7 @@ impl QuorumReader {
         (here, asking)
     }
 
-    /// Evaluates a read, unless its rows have gained a version since the peers were heard. Also returns
-    /// [`View::has_met_expired`].
+    /// Evaluates a read, unless its rows have gained a version since the peers responded. Also returns [`View::has_met_expired`].
     fn read_here(
         &self,
         region: Region,
@@ -350,8 +347,8 @@ impl QuorumReader {
         Some((answer.into(), has_met_expired))
     }
 
-    /// Whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A
-    /// row that cannot be read is left for the command to fail on.
+    /// Returns whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A row
+    /// that cannot be read is left for the command to fail on.
     pub(super) fn is_vetted(
         &self,
         vetted: &Vetted,
@@ -398,7 +395,7 @@ impl QuorumReader {
                         .await?;
                     self.ask_the_unsure_again(&mut question)?;
                 }
-                // One that does not answer is replaced by the next.
+                // Replace a failed peer with the next candidate.
                 Ok(Some((peer, None))) => {
                     trace::note(Step::Refused(peer));
                     question.pending.retain(|(pending, _)| *pending != peer);
@@ -420,7 +417,7 @@ impl QuorumReader {
         Ok((question.responders, vetted))
     }
 
-    /// A peer counts as heard only while its answers cover all versions that are here.
+    /// Queries a peer again if its response does not cover all local versions. See rule 12 (late versions).
     fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
         let vetted = &question.vetted;
         let mut unsure: Nodes = vetted
@@ -444,7 +441,8 @@ impl QuorumReader {
         Ok(())
     }
 
-    /// Merges a peer's answers. It is heard then, unless it has to be repaired first or its other rows could not be merged.
+    /// Merges a peer's response and counts the peer toward the quorum, unless it must be repaired first or its elements could not
+    /// be merged.
     async fn take_answers<'a>(
         &'a self,
         question: &mut Question<'a>,
@@ -487,9 +485,9 @@ impl QuorumReader {
                 let repaired = matches!(repair.await, Ok(Response::Done));
                 (peer, repaired.then(Vec::new))
             })),
-            // Nobody else waits for a repair: what it does not reach, a sync will.
+            // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
             (Ok(Ok(())), _) => question.responders.push(peer),
-            // The rows are contended, or the peer lacks some.
+            // The elements could not be synced. The peer still counts if this node has all its acknowledged writes.
             _ => {
                 if !repairs && has_all().await {
                     question.responders.push(peer);
@@ -501,7 +499,7 @@ impl QuorumReader {
         Ok(())
     }
 
-    /// Merges the other rows of keys whose digests differ at a peer.
+    /// Syncs the elements of keys whose digests differ at a peer.
     async fn level(
         &self,
         peer: NodeId,
@@ -568,7 +566,7 @@ impl QuorumReader {
         question.vetted.note(peer, named);
     }
 
-    /// Asks another peer for each slow one, within bounds.
+    /// Queries one more peer for each slow one, within the hedge budget.
     fn hedge<'a>(&'a self, question: &mut Question<'a>) {
         for _ in 0..question.pending.len() {
             if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
@@ -613,7 +611,7 @@ impl QuorumReader {
         }
     }
 
-    /// Asks a peer about rows, and adds the dots of the question to `named`.
+    /// Queries a peer about rows, and adds the dots sent in the query to `named`.
     fn ask<'a>(
         &'a self,
         peer: NodeId,
@@ -658,8 +656,8 @@ impl QuorumReader {
         })
     }
 
-    /// Takes over what a peer knows better, and sends it what it lacks. A stand-in is not repaired: it holds what it was
-    /// given to keep.
+    /// Applies a peer's newer versions locally, and sends it the versions that it lacks. Stand-ins are not repaired, since they
+    /// hold only the writes sent to them.
     fn merge_answers(
         &self,
         peer: NodeId,
@@ -703,7 +701,8 @@ impl QuorumReader {
         let repair = is_sent.then(|| self.transfers.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
-            // What this node wrote since the question is no difference. What came from others may be outdated.
+            // Ignore a digest mismatch caused only by this node's own writes since the query. Versions received from other nodes
+            // meanwhile may be stale.
             let differs = answer.digest != digest
                 && (answer.digest != *asked
                     || self.core.replica.has_learned_since(region, last_own));
@@ -720,7 +719,7 @@ impl QuorumReader {
         })
     }
 
-    /// Reports a read under leases: their lessors count as having answered.
+    /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.
     pub(super) fn reported_leased(
         &self,
         finished: Finished,
@@ -738,7 +737,7 @@ impl QuorumReader {
     }
 }
 
-/// Of a head row: the digest of the key's other rows here, and how many they are.
+/// Returns the digest and count of a key's element rows, from the summary in its head row.
 fn digest_and_size(head: &Cell) -> (u128, u64) {
     head.summary().map_or((0, 0), |local| {
         (
@@ -748,7 +747,7 @@ fn digest_and_size(head: &Cell) -> (u128, u64) {
     })
 }
 
-/// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
+/// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
 pub(super) fn rows_of(region: Region, task: &Task) -> Vec<Bytes> {
     let mut rows: Vec<Bytes> = task
         .call()

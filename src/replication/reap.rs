@@ -1,12 +1,12 @@
-//! Deleting what has expired, for all replicas: done by its region's coordinator (see rule 10 (expiry)).
+//! Deletes (reaps) expired keys. A region's coordinator does this for all replicas. See rule 10 (expiry).
 //!
 //! An expired key is hidden from all readers at once. Deleting it takes more care: a node that was
 //! cut off or paused may have acknowledged a longer TTL. So the coordinator first reads from enough
 //! peers to know every acknowledged write. While too many are away, expired keys stay hidden but
 //! stored.
 //!
-//! Where no stand-in can have such a write, a step deletes each expired key that it meets. So a key that one client has found expired
-//! stays gone, whatever the clock of the next coordinator shows.
+//! Where no stand-in can hold a TTL extension, a step deletes each expired key that it encounters. A key that one client saw as
+//! expired then cannot reappear under a coordinator with a slower clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,14 +35,13 @@ use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::Expired;
 use crate::replication::read::rows_of;
 
-/// Keys that one turn reaps in one region: at least, and at most. It takes one more for each millisecond that it is
-/// behind, to keep up with many connections that each write a pipeline in their turns.
+/// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
+/// keep up with many pipelining writers.
 const BATCH: (usize, usize) = (200, 2_000);
-/// Regions that are reaped side by side: most of it is waiting for others.
+/// The number of regions processed concurrently. Most of the time is spent waiting for peers.
 const SIDE_BY_SIDE: usize = 8;
 
-/// What nodes hold of regions that they do not own, since they have stood in; nodes that did not
-/// answer are left out.
+/// The regions that each node holds as a stand-in. Nodes that did not respond are omitted.
 type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
 /// Deletes expired keys in the regions that this node coordinates.
@@ -70,7 +69,7 @@ impl Reaper<'_> {
         self.lost_copies.observe(&self.core.view.load());
     }
 
-    /// Whether a read has to be a step, because something of its keys has expired.
+    /// Returns whether a read must run as a step in order to delete expired data in its keys.
     pub(super) fn has_to_reap(self, region: Region, task: &Task) -> bool {
         let has_expired = |row: &Bytes| {
             self.core
@@ -83,7 +82,7 @@ impl Reaper<'_> {
             && self.lost_copies.decides_expiry(self.coordinator, region)
     }
 
-    /// Asks all members whether they hold rows for the owners of this node's regions.
+    /// Asks all members whether they hold rows as stand-ins for the regions that this node coordinates.
     async fn confirm_healing(self, view: &ClusterView) {
         let own = view
             .ring
@@ -114,7 +113,7 @@ impl Reaper<'_> {
         }
     }
 
-    /// Has steps meet expired keys. Returns whether all have ended well.
+    /// Runs `TYPE` on each expired key, so that a step deletes it. Returns whether all succeeded.
     async fn reap_by_steps(self, db: Db, expired: &[Expired]) -> bool {
         let reads = expired.iter().map(|Expired { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
@@ -125,8 +124,8 @@ impl Reaper<'_> {
         join_all(reads).await.iter().all(Option::is_some)
     }
 
-    /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
-    /// Returns whether there was more than a turn takes.
+    /// Deletes a batch of expired keys in each region that this node coordinates. `skew` is the largest clock difference to other
+    /// nodes. Returns whether more may be left.
     pub async fn reap(self, skew: Duration) -> bool {
         let view = self.core.view.load_full();
         if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
@@ -190,7 +189,7 @@ impl Reaper<'_> {
         now: u64,
         strays: &Strays,
     ) -> Result<bool, Fault> {
-        // An extension may be only an intent, which a takeover finds and a row's answer does not show.
+        // A TTL extension may exist only as an intent, which row queries miss. So the region must be fenced first.
         let fence = match view
             .has_steps()
             .then(|| takeover::term_or_begin(self.coordinator, region))
@@ -263,7 +262,7 @@ impl Reaper<'_> {
         Ok(self.knows_all(view, region, &responders, strays))
     }
 
-    /// Whether it is worth while to ask: enough others are live.
+    /// Returns whether enough peers are live for `knows_all` to succeed.
     fn may_know_all(self, view: &ClusterView, region: Region) -> bool {
         let live: Nodes = view
             .nodes
@@ -274,10 +273,8 @@ impl Reaper<'_> {
         self.knows_all(view, region, &live, &Strays::new())
     }
 
-    /// Whether the peers that were heard, and this node, have between them whatever was
-    /// acknowledged of a region. Where only owners count, as many of them as meet every quorum have
-    /// it. Elsewhere any W nodes may have acknowledged something, stand-ins among them: so fewer
-    /// than W may be unheard.
+    /// Returns whether `responders` and this node together hold every acknowledged write of a region. With strict quorums, that
+    /// takes N − W + 1 owners. Otherwise any W nodes may have acknowledged a write, so fewer than W nodes may be missing.
     fn knows_all(
         self,
         view: &ClusterView,
@@ -306,7 +303,7 @@ impl Reaper<'_> {
         let has_nothing = |node: &NodeId| {
             !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
         };
-        // A removed member has acknowledged writes too, and counts as unheard until its partitions have new owners.
+        // A removed member may have acknowledged writes too, and counts as missing until its partitions have new owners.
         let removed = view
             .ring
             .preference(region.partition)
@@ -330,7 +327,7 @@ impl Reaper<'_> {
         unanswered.len() < write.min(view.ring.owner_count(region).max(1))
     }
 
-    /// What others hold of those of these regions that they do not own.
+    /// Asks the live non-owners which of these regions they hold as stand-ins.
     async fn strays(self, view: &ClusterView, regions: &[Region]) -> Strays {
         let loose = || {
             regions
@@ -358,7 +355,7 @@ impl Reaper<'_> {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
+    /// Runs `reap` to delete an expired key or its expired fields, then replicates the deletion and publishes its events.
     pub fn reap_key(
         self,
         region: Region,

@@ -7,7 +7,7 @@ use crate::base::id::{NodeId, Region};
 use crate::resp::Reply;
 
 impl CoordinatorCore {
-    /// How a node is called: its name, or its id where that is not known.
+    /// Returns a node's name, or its id if the name is unknown.
     pub(super) fn name_of(&self, node: NodeId) -> String {
         let name = self
             .view
@@ -18,8 +18,7 @@ impl CoordinatorCore {
         name.unwrap_or_else(|| node.to_string())
     }
 
-    /// The reply, as a map that also says which replicas answered: those that have a write, or were read. An error stays
-    /// what it is.
+    /// Wraps a reply in a map that lists the replicas that stored the write or served the read. Errors are returned unchanged.
     pub(super) fn reported(
         &self,
         finished: Finished,

@@ -1,4 +1,4 @@
-//! Where a command goes: evaluated here, or forwarded as it came.
+//! Routing: a command is either evaluated locally or forwarded unchanged to its coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,20 +24,20 @@ use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::load::Entered;
 use crate::resp::Reply;
 
-/// How often a command may be forwarded: by the node that the client talks to, and by one that
-/// knows the coordinator better. Two that take each other for the coordinator so end in two steps.
+/// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
+/// loop when two nodes consider each other the coordinator.
 pub const MAX_HOPS: u8 = 2;
 
 /// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
 const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 
 impl Coordinator {
-    /// Starts a command of which the arity has been checked and which reads or writes keys.
+    /// Starts a command that reads or writes keys. The caller has checked its arity.
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
-        // An older coordinator would not even know the command.
+        // A coordinator that runs an older version would not know the command.
         if matches!(task.spec.group, Group::Json | Group::Bloom)
             && !self.replica.row_cache().allows_module_types()
         {
@@ -176,7 +176,7 @@ impl Coordinator {
         }))
     }
 
-    /// Starts a command of one region that changes its rows at once, or reads them whatever intents there are.
+    /// Starts a single-region command outside a step. A write changes rows immediately, and a read ignores pending intents.
     #[inline]
     pub(super) fn start_unfenced(
         self: &Arc<Self>,
@@ -195,8 +195,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends a command to its coordinator. One that cannot be reached has done nothing: the next owner is asked, and if
-    /// stand-ins count the next stand-in. One that does not answer may have done it: a write is sent again only if it is known not to have been done.
+    /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
+    /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
         let finished = if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
             resend::forward(self, region, task).await
@@ -276,7 +276,7 @@ impl Coordinator {
                     };
                     let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
                     trace::note(Step::Answered(node));
-                    // It was not begun in time because large work was ahead of it.
+                    // Retry at the same node if the command timed out unstarted behind a large operation.
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
@@ -310,8 +310,8 @@ impl Coordinator {
         )
     }
 
-    /// Sends a command, and waits for `time_limit` from then and from each part that is fetched of it, and beyond that
-    /// while large work in its region gets on.
+    /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
+    /// extended while a large operation in the region makes progress.
     async fn ask_coordinator(
         &self,
         node: NodeId,
@@ -320,7 +320,7 @@ impl Coordinator {
         time_limit: Duration,
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
-        // A step may be at work in any region.
+        // A multi-key step may make progress in any region.
         let region =
             (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
         drop(request);
@@ -331,7 +331,8 @@ impl Coordinator {
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
             let later = later.map(|read| read + time_limit);
-            // A large step holds up more regions than it names. Giving up would have this one fenced anew, and abort the step.
+            // A large step also delays regions in which it reports no progress. Giving up would force a new term here, and abort
+            // that step.
             let behind_a_step = || {
                 let view = self.view.load();
                 self.progress
@@ -347,7 +348,7 @@ impl Coordinator {
         fetched.map_err(|_| CallError::NoAnswer)
     }
 
-    /// The coordinator of a region, or the next live one of its preference list after those that were tried.
+    /// Returns the coordinator of a region, or the next live one of its preference list after those that were tried.
     fn next_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
         let view = self.view.load();
         let untried = |node: &NodeId| !tried.contains(node);
@@ -370,7 +371,7 @@ impl Coordinator {
             .unwrap_or_else(|| self.quorums.is_strict(task.db))
     }
 
-    /// Whether a task names only keys of this region, and can run over a draft of it.
+    /// Returns whether a task names only keys of this region, and can run over a draft of it.
     pub(super) fn lies_in(&self, region: Region, task: &Task) -> bool {
         matches!(task.spec.run, Handler::Read(_) | Handler::Write(_))
             && matches!(self.regions_of(task), Regions::One(own) if own == region)
@@ -405,7 +406,7 @@ impl Coordinator {
 }
 
 impl CoordinatorCore {
-    /// Where a command goes from here.
+    /// Decides whether a command runs locally or is forwarded.
     pub(super) fn onwards(&self, region: Region, task: &Task) -> Onwards {
         self.onwards_in(&self.view.load(), region, task)
     }
@@ -417,7 +418,7 @@ impl CoordinatorCore {
         if coordinator == view.me {
             return Onwards::Here;
         }
-        // The sender does not see that node, or sees another one first: this node may know better.
+        // The sender may have a stale view or no connection to the coordinator, so forward again if the coordinator is ready.
         let ready = view
             .nodes
             .get(&coordinator)
@@ -459,13 +460,12 @@ impl Router {
     }
 }
 
-/// Where a command goes.
+/// The routing decision for a command.
 pub(super) enum Onwards {
-    /// It is run here.
     Here,
-    /// It is sent to the coordinator.
+    /// Forward the command to its coordinator.
     Elsewhere,
-    /// It cannot be run, and why.
+    /// Refuse the command with this reason.
     Nowhere(&'static str),
 }
 
@@ -475,7 +475,7 @@ type KeyRegions = SmallVec<[Region; 16]>;
 /// Which regions the keys of a command lie in.
 enum Regions {
     One(Region),
-    /// Of each key in turn.
+    /// The region of each key, in order.
     Many(KeyRegions),
     TooLong,
 }

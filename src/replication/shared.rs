@@ -31,14 +31,14 @@ use crate::storage::{StoreError, Ticket};
 
 /// The throughput assumed of the slowest supported network and disk: 10 MB a second.
 const LEAST_BYTES_PER_MICRO: u64 = 10;
-/// An argument may be an element, which takes as long as so many bytes.
+/// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;
 
 /// The state that every part of the coordinator may use. It refers to none of them.
 pub struct CoordinatorCore {
     /// Time, randomness, tasks and the network.
     pub env: Arc<dyn Env>,
-    /// What this node holds.
+    /// This node's data.
     pub replica: Arc<Replica>,
     /// The members, their liveness, and the owners of each partition.
     pub view: ArcSwap<ClusterView>,
@@ -46,19 +46,17 @@ pub struct CoordinatorCore {
     swapped: Mutex<Instant>,
     /// Notified when the view is replaced, and when this node becomes authoritative.
     standing_changed: Notify,
-    /// R and W.
     pub quorums: Quorums,
-    /// How many databases there are.
     pub databases: u16,
     /// How long a peer may take to answer.
     pub timeout: Duration,
-    /// The gate of background work.
+    /// The rate limiter for background work.
     pub throttle: Throttle,
-    /// Where large work is under way.
+    /// Tracks large operations in progress, which extend timeouts.
     pub progress: Arc<Progress>,
     /// Client-side caching.
     pub tracking: Arc<Tracking>,
-    /// Whether changes and questions travel in batches.
+    /// Whether deltas and row queries are batched.
     batches: AtomicBool,
 }
 
@@ -97,7 +95,6 @@ impl CoordinatorCore {
         })
     }
 
-    /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
         self.replica
             .row_cache()
@@ -118,12 +115,13 @@ impl CoordinatorCore {
         self.standing_changed.notify_waiters();
     }
 
-    /// Sends each change and question by a call of its own, for simulations that tamper with single messages.
+    /// Sends each delta and row query separately, for simulations that tamper with single messages.
     pub fn disable_batches(&self) {
         self.batches.store(false, Ordering::Relaxed);
     }
 
-    /// Whether `node` is sent batches. One that catches up has gaps, and would delay one change after the other.
+    /// Returns whether `node` is sent batches. A node that is catching up is not, since its missed updates would delay change
+    /// after change.
     pub(super) fn sends_batches_to(&self, view: &ClusterView, node: NodeId) -> bool {
         let standing = view.nodes.get(&node);
         standing.is_some_and(|it| it.health == Health::WELL)
@@ -131,9 +129,8 @@ impl CoordinatorCore {
             && self.batches.load(Ordering::Relaxed)
     }
 
-    /// Whether the view was swapped a moment ago. The next one often comes at once: a node that was
-    /// just admitted, or made an owner, has yet to be heard, and a node that has just started hears
-    /// of the others one by one.
+    /// Returns whether the view changed very recently. Another change often follows, for example when a new member first
+    /// responds, or while a starting node connects to its peers.
     pub(super) fn is_view_fresh(&self) -> bool {
         Instant::now() < self.view_fresh_until()
     }
@@ -142,19 +139,20 @@ impl CoordinatorCore {
         *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
     }
 
-    /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
+    /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
     pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
         self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
     }
 
-    /// Moves other tasks off this thread, and has all nodes wait for the large work that begins on it.
+    /// Begins a large operation: moves other tasks off this thread, and makes all nodes extend their timeouts.
     pub(super) fn begin_large(&self, region: Region) -> ProgressGuard {
         self.env.step_aside();
         self.progress.begin(region)
     }
 
-    /// Waits for `work` for so long, and beyond that while large work gets on in a region, or in any.
+    /// Awaits `work` with a timeout that is extended while a large operation makes progress in `region` (in any region if
+    /// `None`).
     pub async fn within<T>(
         &self,
         region: Option<Region>,
@@ -166,7 +164,8 @@ impl CoordinatorCore {
             .await
     }
 
-    /// On how many of its owners a write may be when clients first see it. A step commits at a majority, even if W is more.
+    /// Returns the fewest owners that may hold a write when clients first see it. A step commits at a majority, even if W is
+    /// larger.
     pub fn least_copies(&self, owners: usize, write: usize) -> usize {
         if self.view.load().has_steps() {
             write.min(owners / 2 + 1)
@@ -175,7 +174,6 @@ impl CoordinatorCore {
         }
     }
 
-    /// The region of a key.
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
         Region {
             db,
@@ -183,8 +181,9 @@ impl CoordinatorCore {
         }
     }
 
-    /// Holds back the result of a command that has changed nothing until the store has what it may have seen, in one region or in
-    /// any: a crash could still take that back. A store that `had_failed` before the command shows only what it has.
+    /// Delays a read-only result until the pending writes in `region` (all regions if `None`) are stored, since a crash could
+    /// still lose data that it read. No wait is needed if the store `had_failed` earlier, because reads then see only stored
+    /// data.
     #[inline]
     pub(super) fn once_stored(
         &self,
@@ -214,7 +213,7 @@ impl CoordinatorCore {
         }
     }
 
-    /// Whether this node's actor is its own beyond doubt.
+    /// Returns whether this node may issue dots, because its actor id is verified as safe to use.
     pub(super) fn may_give_dots(&self) -> bool {
         self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
@@ -228,7 +227,7 @@ impl CoordinatorCore {
         }
     }
 
-    /// When a request that is sent now has to be answered.
+    /// Returns the response deadline for a request sent at this moment.
     pub(super) fn call_deadline(&self) -> Instant {
         Instant::now() + self.timeout
     }

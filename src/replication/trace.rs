@@ -1,8 +1,7 @@
-//! One request explained: what became of a command, step by step, with the time of each.
+//! Request tracing: records the stages that a command goes through, with the time of each.
 //!
-//! A trace is local to the command's task, so no function has to pass it on. While there is no trace, a
-//! step costs one atomic read. A remote coordinator keeps its own trace, and returns it with
-//! the reply. Deliberately absent: steps after the reply.
+//! A trace is task-local, so no function has to pass it on. Without an active trace, recording an event costs one atomic load. A
+//! remote coordinator returns its own trace with the reply. Events after the reply are not recorded.
 //!
 //! Requests have no `tracing` spans: those would cost every request, and record the same steps twice.
 
@@ -36,56 +35,54 @@ struct Timeline {
     steps: Mutex<Vec<(Duration, Step)>>,
 }
 
-/// What a node did, or heard, on the way to a reply.
+/// An event in a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// What its client had sent before is done.
+    /// The client's earlier commands have finished.
     Begins,
-    /// It evaluates the command, since it coordinates the partition.
+    /// This node coordinates the command's partition.
     Coordinates(Partition),
-    /// It sends the command on to the coordinator.
+    /// The command is forwarded to its coordinator.
     SendsOn(NodeId),
-    /// A step of the remote coordinator, with its time on this node's clock.
+    /// An event at the remote coordinator, with its time converted to this node's clock.
     Elsewhere(TracedStep),
-    /// An owner is not there to be asked or told.
+    /// An owner is down and is skipped.
     Away(NodeId),
-    /// It holds the region's lock.
+    /// The command has acquired its locks.
     Locked,
-    /// The command has been run over the rows.
     Evaluated,
-    /// So many other replicas are told, and its own store.
+    /// The change is sent to the local store and to this many other replicas.
     Replicates(usize),
-    /// Its own store has the change.
+    /// The local store has committed the change.
     Stored,
-    /// Another replica has it; a stand-in for that owner.
+    /// A replica has stored the change. If it is a stand-in, the second field is the owner that it replaces.
     Has(NodeId, Option<NodeId>),
-    /// Another replica did not take it, or not as one that counts.
+    /// A replica failed, refused, or does not count toward the quorum.
     Refused(NodeId),
-    /// Another coordinator was at work, or a replica had what the command had not seen.
+    /// The write met a competing coordinator, or versions that it had not seen.
     ResolvesConflict,
-    /// It claims the partition's term before it evaluates.
+    /// This node claims a term for the partition.
     Claims(Partition),
-    /// It asks another replica for the rows.
+    /// A replica is queried for the rows.
     Asks(NodeId),
-    /// It asks nobody, since it holds leases.
+    /// The read is served locally under leases.
     Leased,
-    /// That one took long: the next is asked as well.
+    /// A replica is slow, so another one is queried too.
     Hedges,
-    /// Another replica has answered.
     Answered(NodeId),
-    /// It takes over what another replica had and it had not, and sends what that one lacked.
+    /// Read repair exchanges versions with this replica.
     Repairs(NodeId),
-    /// The reply does not wait for another replica that was asked or told.
+    /// The reply is sent without waiting for this replica.
     Leaves(NodeId),
-    /// As many replicas as it takes, itself included.
+    /// The quorum is reached with this many replicas, including this node.
     Enough(usize),
     /// A coordinator takes part in the step.
     Participant(NodeId),
-    /// So many parts are chosen.
+    /// The two-phase commit has prepared this many regions.
     Prepared(usize),
 }
 
-/// Notes a step, if a trace is kept of what runs now.
+/// Records an event if the running command is traced.
 #[inline]
 pub(super) fn note(step: Step) {
     if is_kept() {
@@ -93,7 +90,7 @@ pub(super) fn note(step: Step) {
     }
 }
 
-/// Whether the running command is traced.
+/// Returns whether the running command is traced.
 #[inline]
 pub(super) fn is_kept() -> bool {
     TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
@@ -114,26 +111,25 @@ impl Drop for Timeline {
 }
 
 impl Trace {
-    /// A trace that begins now.
     pub fn begin() -> Trace {
         Trace(Timeline::new(Instant::now(), Vec::new()))
     }
 
-    /// The trace of a command that has waited so long for its turn.
+    /// Starts a trace for a command that has already been queued for `waited`.
     pub fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
         Trace(Timeline::new(began, vec![(waited, Step::Begins)]))
     }
 
-    /// The trace of the running command, or else a new one.
+    /// Returns the trace of the running command, or else a new one.
     pub fn here() -> Trace {
         TRACE
             .try_with(Trace::clone)
             .unwrap_or_else(|_| Trace::begin())
     }
 
-    /// Starts a command under this trace, which follows it to its end.
+    /// Starts a command under this trace, which also covers its asynchronous part.
     pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
         match TRACE.sync_scope(self.clone(), start) {
             (Started::Later(later) | Started::Replicating(later), more) => (
@@ -144,12 +140,11 @@ impl Trace {
         }
     }
 
-    /// Time since it began.
     pub fn age(&self) -> Duration {
         self.0.began.elapsed()
     }
 
-    /// The trace of the running command, if it has one.
+    /// Returns the trace of the running command, if it has one.
     pub(super) fn current() -> Option<Trace> {
         is_kept().then(Trace::here)
     }
@@ -171,7 +166,7 @@ impl Trace {
 }
 
 impl Coordinator {
-    /// Starts a command, waits for its end, and tells what became of it in between.
+    /// Waits for a started command, and returns its result with its trace events.
     pub async fn explained(
         self: &Arc<Self>,
         trace: &Trace,
@@ -185,7 +180,7 @@ impl Coordinator {
         (finished, self.steps_of(trace))
     }
 
-    /// The steps so far, in order, for people.
+    /// Returns the events so far, in time order and in readable form.
     pub fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
         let steps = trace.0.steps.lock().clone();
         let me = self.name_of(self.view.load().me);
@@ -243,12 +238,12 @@ impl Coordinator {
     }
 }
 
-/// A reply with the steps that led to it, for another node.
+/// Packs a reply and its trace events for the forwarding node.
 pub fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
     Reply::array([reply, shown(steps)])
 }
 
-/// Steps as clients see them: the microseconds since the command came, the node, and the step.
+/// Formats trace events for clients: microseconds since the command arrived, node, and description.
 pub fn shown(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
         Reply::array([
@@ -259,7 +254,7 @@ pub fn shown(steps: Vec<TracedStep>) -> Reply {
     }))
 }
 
-/// What [`fold`] put together. Anything else is a reply without steps.
+/// Inverts [`fold`]. Any other reply is returned unchanged, without events.
 fn unfold(folded: Reply) -> (Reply, Vec<TracedStep>) {
     let Reply::Array(parts) = folded else {
         return (folded, Vec::new());
@@ -288,7 +283,7 @@ fn step_of(shown: Reply) -> Option<TracedStep> {
     })
 }
 
-/// Notes the owners that are away: the quorum is found without them.
+/// Records in the trace which owners are down.
 pub(super) fn note_absent_owners(view: &ClusterView, region: Region) {
     if is_kept() {
         let away = view
@@ -300,12 +295,11 @@ pub(super) fn note_absent_owners(view: &ClusterView, region: Region) {
     }
 }
 
-/// Takes the steps of another node out of its reply, and notes them as if they had happened on this node's clock.
+/// Moves a peer's trace events from its reply into the current trace, converting their times to the local clock.
 pub(super) fn absorb(reply: Reply) -> Reply {
     let (reply, steps) = unfold(reply);
     let _ = TRACE.try_with(|trace| {
-        // Estimate when the peer began: half of the unaccounted time is taken for the request's
-        // way there.
+        // Estimate when the peer began, assuming equal network delay in both directions.
         let now = trace.0.began.elapsed().as_micros() as u64;
         let last = steps.last().map_or(0, |step| step.at_us);
         let sent =
@@ -330,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_travel_with_a_reply_whatever_that_is() {
+    fn trace_events_round_trip_with_any_reply() {
         let steps = vec![TracedStep {
             at_us: 12,
             node: "n".into(),
@@ -350,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn steps_are_noted_where_a_trace_is_kept_and_nowhere_else() {
+    async fn trace_events_are_recorded_only_inside_a_traced_command() {
         let trace = Trace::begin();
         note(Step::Locked);
         let started = trace.around(|| {

@@ -1,8 +1,8 @@
-//! Which versions peers have had their say on (see rule 12 (late versions)).
+//! Tracks which local versions the peers' read responses cover (see rule 12 (late versions)).
 //!
-//! A peer's answer covers the dots that the question named and the versions that the answer brought. A version that
-//! arrives here later, by a hint, a sync or another peer's answer, may be one that the peer has long seen deleted.
-//! Elements are not named in questions, so an answer covers them only until another one arrives.
+//! A peer's response covers the dots in the query and the versions in the response. A version that arrives later, by a hint, a
+//! sync or another response, may be one that the peer knows is deleted. Queries do not list collection elements, so a response
+//! covers those only until another element arrives.
 
 use smallvec::SmallVec;
 
@@ -11,15 +11,14 @@ use crate::causality::{Cell, Dot};
 use crate::replica::Arrivals;
 use crate::ring::Token;
 
-/// Dots of the rows of one command.
 pub(super) type Dots = SmallVec<[Dot; 2]>;
 
 /// The versions that each peer's answers cover. The default has no peer, and so covers every version.
 #[derive(Default)]
 pub(super) struct Vetted {
-    /// The last dot that this node had issued before it asked. Nothing acknowledged by then has superseded a later one.
+    /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
+    /// superseded them.
     last_own: Option<Dot>,
-    /// The keys that are asked about.
     keys: SmallVec<[Token; 1]>,
     by_peer: SmallVec<[Covered; 2]>,
 }
@@ -27,14 +26,14 @@ pub(super) struct Vetted {
 /// What one peer's answers cover.
 struct Covered {
     peer: NodeId,
-    /// Of head rows; sorted.
+    /// The covered dots of head rows, sorted.
     dots: Dots,
-    /// The [mark](Arrivals::mark) of the keys when it was asked last.
+    /// The keys' [arrival count](Arrivals::mark) when the peer was last queried.
     arrivals: u32,
 }
 
 impl Vetted {
-    /// For a question that begins when `last_own` is the last dot that this node has issued.
+    /// Starts tracking a query for `keys`. `last_own` is the last dot that this node has issued.
     pub fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> Vetted {
         Vetted {
             last_own: Some(last_own),
@@ -70,13 +69,13 @@ impl Vetted {
         &mut self.by_peer[at]
     }
 
-    /// Leaves out the peers that were asked and not heard.
+    /// Drops the peers that are not in `responders`.
     pub fn of_only(mut self, responders: &[NodeId]) -> Vetted {
         self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
 
-    /// The peers whose answers do not cover some version of a row.
+    /// Returns the peers whose answers do not cover some version of a row.
     pub fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own
@@ -92,14 +91,13 @@ impl Vetted {
             .map(|it| it.peer)
     }
 
-    /// The peers that were asked before an element of the keys arrived.
+    /// Returns the peers whose responses are outdated, because a collection element arrived after they were queried.
     pub fn asked_too_early(&self, arrivals: &Arrivals) -> impl Iterator<Item = NodeId> {
         let now = arrivals.mark(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);
         early.map(|it| it.peer)
     }
 
-    /// Whether there is no peer.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.by_peer.is_empty()

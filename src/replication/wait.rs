@@ -1,5 +1,5 @@
-//! WAIT and WAITAOF: how many replicas have a connection's writes. Asked of the replicas themselves, so that the answer
-//! is true also for those that acknowledged after the reply, or healed since.
+//! `WAIT` and `WAITAOF`: count the replicas that have a connection's writes. The replicas are queried directly, so the count
+//! includes those that stored a write after its reply, or through repair.
 //!
 //! Regions have different owners, so the answer is the least count of any region that the connection wrote to.
 //!
@@ -37,7 +37,6 @@ impl Coordinator {
 }
 
 impl CopyCounter<'_> {
-    /// `WAIT`.
     pub(super) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
         Reply::Int(
             self.replicas_with(waiter, replicas, timeout_ms, false)
@@ -45,7 +44,6 @@ impl CopyCounter<'_> {
         )
     }
 
-    /// `WAITAOF`.
     pub(super) async fn wait_aof(
         self,
         waiter: Waiter<'_>,
@@ -63,8 +61,8 @@ impl CopyCounter<'_> {
         Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
     }
 
-    /// How many replicas besides one, stand-ins among them, have each of the writes: as soon as that is `wanted`, or when
-    /// the time is over (0: never). `synced` asks for disks.
+    /// Returns the number of nodes that have each write, including stand-ins, minus one for the primary. Waits until that reaches
+    /// `wanted`, or for `timeout_ms` (0: forever). With `synced`, only copies synced to disk count.
     async fn replicas_with(
         self,
         (db, writes): Waiter<'_>,
@@ -73,7 +71,7 @@ impl CopyCounter<'_> {
         synced: bool,
     ) -> i64 {
         let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
-        // An owner applies a step a moment after its reply.
+        // Poll quickly at first, because owners apply a step just after its reply is sent.
         let (mut open, mut pause) = (writes.open(synced), WAIT_POLL / 16);
         loop {
             let limit = deadline.unwrap_or_else(|| self.core.call_deadline());
@@ -82,7 +80,7 @@ impl CopyCounter<'_> {
                 counts.push(self.count_copies(writes, *origin, span, synced, limit));
             }
             let Some(least) = join_all(counts).await.into_iter().min() else {
-                // Nothing was written: every replica has all of it.
+                // The connection wrote nothing, so every live replica counts.
                 let partition = Partition(0);
                 return self
                     .core
@@ -100,7 +98,7 @@ impl CopyCounter<'_> {
         }
     }
 
-    /// How many distinct nodes in the region's replica slots have confirmed by `limit` that they have a span.
+    /// Counts the distinct replicas that confirm before `limit` that they have all dots in `span`.
     async fn count_copies(
         self,
         writes: &ConnectionWrites,
@@ -119,7 +117,7 @@ impl CopyCounter<'_> {
                 .collect();
             (nodes, view.holders(region))
         };
-        // A sole owner has nobody to wait for, and issues no dots for removals.
+        // A sole owner has no replicas to wait for, and issues no dots for deletions.
         if owners.len() == 1 {
             writes.confirm(origin, span.last, synced, DotSpan::SETTLED);
             return 1;
@@ -152,7 +150,8 @@ impl CopyCounter<'_> {
             || has_gaps
                 && timeout_at(limit, self.is_actor_among(actor, &answered)).await == Ok(true)
         {
-            // An actor skips dots after a crash, and those of an aborted step. Those at the ends are the connection's own.
+            // Dots that no node has were skipped after a crash or an aborted step. But the span's first and last dots are real
+            // writes, so if one of those is missing, a write was lost.
             is_lost = [span.first, span.last]
                 .iter()
                 .any(|end| nowhere.contains(Dot::new(actor, *end)));
@@ -161,7 +160,8 @@ impl CopyCounter<'_> {
             }
         }
         let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
-        // A lost write fails this `WAIT`, but not all later ones of its connection. A slow sync looks the same.
+        // Report a lost write in this `WAIT` only, not in all later ones. `WAITAOF` is exempt, since a slow disk sync looks like
+        // a loss.
         let is_settled = copies >= owners.len() || is_lost && !synced;
         let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
         span.copies[usize::from(synced)] = copies;
@@ -174,7 +174,7 @@ impl CopyCounter<'_> {
         copies
     }
 
-    /// Whether this node issues the dots of an actor, and has all that it has acknowledged.
+    /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
     pub(super) fn is_actor(self, actor: ActorId) -> bool {
         self.core.replica.actor() == actor
             && self.core.may_give_dots()
@@ -198,7 +198,7 @@ impl CopyCounter<'_> {
             || join_all(calls).await.into_iter().any(is_yes)
     }
 
-    /// A clock with those dots of a span that a node has, if it answers.
+    /// Returns a clock that shows which dots of `span` a node has; `None` if the node does not respond.
     async fn dots_at(
         self,
         node: NodeId,
@@ -226,7 +226,7 @@ impl CopyCounter<'_> {
                 _ => return None,
             }
         }
-        // After the clock was read, so that the sync covers all of it.
+        // Wait for the disk sync after reading the clock, so that the sync covers every dot in it.
         let has_last = if is_here {
             self.core.replica.has(region, dot) && (!synced || self.synced(limit).await)
         } else {
@@ -251,7 +251,7 @@ impl CopyCounter<'_> {
         Some(if has_last { clock } else { Clock::new() })
     }
 
-    /// Whether all that is in memory here is on the disk by `limit`.
+    /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
     pub async fn synced(self, limit: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
         let last = committer.last();

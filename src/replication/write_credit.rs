@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// What an argument may add to the data beside its own bytes.
+/// The estimated storage overhead per argument.
 const ARGUMENT_BYTES: usize = 24;
 
 /// The bytes that this node's clients may still write.
@@ -22,7 +22,7 @@ pub struct WriteCredit {
     is_on: AtomicBool,
     is_full: AtomicBool,
     left: AtomicI64,
-    /// With no more than this left, writers ask for a new grant.
+    /// The low-water mark at which writers request more credit.
     low: AtomicI64,
     is_wanted: AtomicBool,
     /// Since when writers have been waiting.
@@ -33,18 +33,18 @@ pub struct WriteCredit {
 }
 
 impl WriteCredit {
-    /// Whether writes need credit.
+    /// Returns whether writes need credit.
     #[inline]
     pub fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
     }
 
-    /// Whether commands that add data are refused: a node is above `max-data`, and no key can be evicted.
+    /// Returns whether commands that add data are refused: a node is above `max-data`, and no key can be evicted.
     pub fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
     }
 
-    /// The settings have changed. If writes need credit, they wait for a new measurement.
+    /// Resets the credit after a configuration change. If `is_on`, writes wait for the evictor's next measurement.
     pub fn reset(&self, is_on: bool) {
         self.is_on.store(is_on, SeqCst);
         self.grant(if is_on { 0 } else { u64::MAX }, false);
@@ -63,12 +63,12 @@ impl WriteCredit {
         self.granted.notify_waiters();
     }
 
-    /// Whether writers have asked for a grant since the last call.
+    /// Returns whether writers have asked for a grant since the last call.
     pub fn take_demand(&self) -> bool {
         self.is_wanted.swap(false, SeqCst)
     }
 
-    /// Pays for a command, unless nothing is left.
+    /// Deducts a command's size from the credit. Returns false if no credit was left.
     pub fn try_spend(&self, args: &[Bytes]) -> bool {
         let bytes: usize = args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum();
         let before = self.left.fetch_sub(bytes as i64, SeqCst);
@@ -78,7 +78,7 @@ impl WriteCredit {
         before > 0
     }
 
-    /// Waits until a command is paid for.
+    /// Waits for credit and deducts a command's size. Gives up waiting once the credit has been empty for `CREDIT_WAIT`.
     pub async fn spend(&self, args: &[Bytes]) {
         loop {
             let granted = self.granted.notified();

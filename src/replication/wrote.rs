@@ -14,17 +14,15 @@ use crate::causality::Dot;
 pub struct Wrote(SmallVec<[(Region, Dot); 1]>);
 
 impl Wrote {
-    /// The last write, if there was one.
     pub fn last(&self) -> Option<(Region, Dot)> {
         self.0.last().copied()
     }
 
-    /// All writes.
     pub fn all(&self) -> &[(Region, Dot)] {
         &self.0
     }
 
-    /// Adds later writes. Of one actor's in a region only the first and the last are kept, since a script may make millions.
+    /// Adds later writes. Keeps only the first and last dot per region and actor, since a script may write millions.
     pub fn append(&mut self, later: &Wrote) {
         for (region, dot) in &later.0 {
             let is_alike =
@@ -36,7 +34,7 @@ impl Wrote {
         }
     }
 
-    /// These writes and later ones.
+    /// Returns these writes with `later` appended.
     #[must_use]
     pub fn and(mut self, later: &Wrote) -> Wrote {
         self.append(later);
@@ -66,17 +64,18 @@ impl<'a> FromIterator<&'a Wrote> for Wrote {
 /// A region, and the actor that coordinated writes to it.
 pub(super) type Origin = (Region, ActorId);
 
-/// The dots of one origin from a connection's first write to its last. Those of other connections lie between them.
+/// The range of dots from a connection's first write to its last, for one region and actor. It may include other connections'
+/// writes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DotSpan {
     pub first: u64,
     pub last: u64,
-    /// How many nodes are known to have them all: stored, and synced.
+    /// How many nodes are known to have the whole range: stored (index 0), and synced to disk (index 1).
     pub copies: [u8; 2],
 }
 
 impl DotSpan {
-    /// In place of a number of copies: all owners have it, or it was reported as lost.
+    /// A special value of `copies`: all owners have the writes, or they were reported as lost.
     pub const SETTLED: u8 = u8::MAX;
 
     fn of(dot: Dot) -> DotSpan {
@@ -88,7 +87,7 @@ impl DotSpan {
     }
 }
 
-/// The writes of a connection. A clone shares what is learned about their copies.
+/// The writes of a connection. Clones share the confirmed replica counts.
 #[derive(Debug, Clone, Default)]
 pub struct ConnectionWrites {
     latest: Option<(Region, Dot)>,
@@ -107,7 +106,7 @@ impl ConnectionWrites {
     }
 
     fn note_one(&mut self, (region, dot): (Region, Dot)) {
-        // No dot: a coordinator of 0.2.0 issues none for a removal.
+        // Counter 0 means no dot: a 0.2.0 coordinator issues none for a deletion.
         if dot.counter == 0 {
             return;
         }
@@ -121,7 +120,7 @@ impl ConnectionWrites {
         *span = new;
     }
 
-    /// The spans that are not settled. That of the last write is always among them, and counted anew.
+    /// Returns the dot ranges whose replicas must still be counted. The range of the last write is always counted again.
     pub(super) fn open(&self, synced: bool) -> BTreeMap<Origin, DotSpan> {
         let mut open = BTreeMap::<Origin, DotSpan>::new();
         if let Some(spans) = &self.spans {

@@ -16,7 +16,7 @@ use super::Reply;
 use crate::base::num::parse_i64;
 
 const MAX_DEPTH: usize = 16;
-/// The longest line, and the most that is allocated for a length before its bytes arrive.
+/// The maximum line length, and the maximum allocation for a declared length before its data arrives.
 const MAX_LINE_BYTES: usize = 64 << 20;
 /// A longer command is streamed, because encoding would copy it.
 const MAX_COPIED_BYTES: usize = 1 << 20;
@@ -43,7 +43,7 @@ pub fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Re
     out.write_all(&encoded)
 }
 
-/// Writes a command whose words need not be in memory. Each comes with its length.
+/// Writes a command whose arguments are streamed from readers, each given with its length.
 pub fn stream_command(
     out: &mut impl Write,
     words: impl ExactSizeIterator<Item = (u64, impl Read)>,
@@ -117,7 +117,7 @@ fn decode_value(frame: Bytes) -> io::Result<Reply> {
     })
 }
 
-/// The error for bytes that are not the expected reply.
+/// Returns the error for bytes that are not the expected reply.
 pub fn not_a_reply() -> Error {
     Error::new(ErrorKind::InvalidData, "this is no answer of a node")
 }
@@ -129,7 +129,7 @@ mod tests {
     use crate::resp::{Protocol, encode};
 
     #[test]
-    fn what_nodes_encode_is_read_and_anything_else_is_an_error() {
+    fn encoded_replies_are_parsed_and_truncated_or_malformed_ones_are_rejected() {
         let reply = Reply::map([
             (
                 "a",

@@ -1,12 +1,10 @@
-//! Requests off a connection's buffer: incremental, bounded, and without copying arguments.
+//! Decodes requests from a connection's buffer: incrementally, within limits, and without copying arguments.
 //!
-//! A decoder remembers where it stopped, so a request that comes in many pieces costs no more than one that comes
-//! whole. Nothing is allocated for a length or a count that a client has only announced. Order of checks, what is
-//! tolerated and the texts of errors are those of Redis 7.2: after an announced bulk two bytes are skipped whatever
-//! they are, counts below one are no requests, and a NUL byte hides the end of a line until the line is too long.
+//! The decoder resumes where it stopped, so a fragmented request costs no more than a complete one. It allocates nothing for a
+//! length or count that is only declared. Check order, leniency and error messages follow Redis 7.2: any two bytes are skipped
+//! after a bulk string, arrays with a count below one are ignored, and a NUL byte hides the line end until the line is too long.
 //!
-//! Deliberately absent: every RESP type but an array of bulk strings. Redis takes nothing else from a client, and so
-//! there is nothing to nest.
+//! As in Redis, the only RESP type accepted from clients is an array of bulk strings, so requests never nest.
 //!
 //! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it does not
 //! decode requests. `benches/resp.rs` compares the speed of both.
@@ -25,27 +23,26 @@ use memchr::memchr2;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// A request: the command's name and its arguments, at least one. Each is a slice of the buffer that it came in and
-/// keeps that alive: copy what is to live longer than the request.
+/// A request: the command name and its arguments. Never empty. Each item is a slice that keeps the read buffer alive, so copy any
+/// data that outlives the request.
 pub type Arguments = SmallVec<[Bytes; 4]>;
 
-/// Least room that is made for more of a bulk, in bytes; Redis' read size.
+/// The minimum buffer growth for an incomplete bulk string, in bytes. Equal to Redis' read size.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Most arguments of a request that is decoded in one go if it comes in one piece: an MSET of eleven keys has 23.
+/// The maximum number of arguments on the decoder's fast path. An MSET of eleven keys has 23.
 const ORDINARY_ARGUMENTS: usize = 24;
 
-/// What a client may send.
+/// Size limits for client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Longest argument, in bytes; Redis' `proto-max-bulk-len`.
     pub max_bulk: usize,
-    /// Most arguments of a request.
+    /// The maximum number of arguments in a request.
     pub max_arguments: usize,
     /// Longest line: an inline request, or the header of an array or bulk. In bytes.
     pub max_inline: usize,
-    /// Whether the client has authenticated, or need not. Others get small limits, and errors that
-    /// say why.
+    /// Whether the client has authenticated or does not need to. Unauthenticated clients have lower limits.
     pub authenticated: bool,
 }
 
@@ -62,7 +59,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Most arguments, and the longest, of what needs no closer look.
+    /// Returns the maximum argument count and argument length for this client.
     #[inline]
     fn ordinary(&self) -> (usize, usize) {
         if self.authenticated {
@@ -76,45 +73,45 @@ impl Limits {
     }
 }
 
-/// Why a client's bytes are not a valid request. The caller answers [`ProtocolError::reply`] and
-/// closes the connection: what follows has no meaning.
+/// Why a client's input is not a valid request. The caller sends [`ProtocolError::reply`] and closes the connection, because the
+/// remaining input cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// An array's count is no number, or too large.
+    /// An array's count is not a number, or is too large.
     #[error("Protocol error: invalid multibulk length")]
     InvalidCount,
     /// An array's count is too large for a client that has not authenticated.
     #[error("Protocol error: unauthenticated multibulk length")]
     UnauthenticatedCount,
-    /// A bulk's length is no number, negative, or too large.
+    /// A bulk string's length is not a number, is negative, or is too large.
     #[error("Protocol error: invalid bulk length")]
     InvalidLength,
     /// A bulk's length is too large for a client that has not authenticated.
     #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedLength,
-    /// Something else than a bulk inside an array: its first byte.
+    /// An array item is not a bulk string. Holds the item's first byte.
     #[error("Protocol error: expected '$', got '{}'", char::from(*.0))]
     ExpectedBulk(u8),
-    /// The header of an array does not end.
+    /// An array header exceeds the line length limit.
     #[error("Protocol error: too big mbulk count string")]
     CountTooLong,
-    /// The header of a bulk does not end.
+    /// A bulk string header exceeds the line length limit.
     #[error("Protocol error: too big bulk count string")]
     LengthTooLong,
-    /// An inline request does not end.
+    /// An inline request exceeds the line length limit.
     #[error("Protocol error: too big inline request")]
     InlineTooLong,
     /// Quotes of an inline request that are not closed.
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// The request does not fit beside what is in flight. The connection goes on after this one, and only this one.
+    /// The request exceeds the memory budget. This is the only error that leaves the connection open.
     #[error("{NO_MEMORY}")]
     NoMemory,
 }
 
 impl ProtocolError {
-    /// The error reply's text, with its code and without CR LF: the very bytes that Redis sends, also where it quotes a
-    /// byte that is no text.
+    /// Returns the error reply with its code and without CR LF. It matches Redis byte for byte, even when it quotes a non-text
+    /// byte.
     pub fn reply(&self) -> Bytes {
         match self {
             ProtocolError::ExpectedBulk(b'\r' | b'\n') => ProtocolError::ExpectedBulk(b' ').reply(),
@@ -131,26 +128,25 @@ impl ProtocolError {
     }
 }
 
-/// Takes requests off one connection's bytes.
+/// Decodes the requests of one connection.
 #[derive(Debug)]
 pub struct Decoder {
     limits: Limits,
-    /// Arguments that the request under way still lacks; 0 between requests.
+    /// The number of arguments still missing from the current request; 0 between requests.
     missing: usize,
-    /// Length of the bulk under way, once its header has been read.
+    /// The length of the current bulk string, once its header has been read.
     bulk: Option<usize>,
-    /// Bytes at the front of the buffer that are known not to end the line under way.
+    /// The number of leading buffer bytes already searched for the line end.
     searched: usize,
-    /// What has come of the request under way.
+    /// The arguments of the current request received so far.
     arguments: Arguments,
-    /// Bytes of those.
+    /// The total length of `arguments`, in bytes.
     held: usize,
     counting: Counting,
     failed: Option<ProtocolError>,
 }
 
 impl Decoder {
-    /// A decoder for a new connection.
     pub fn new(limits: Limits) -> Self {
         let arguments = Arguments::new();
         Decoder {
@@ -165,36 +161,34 @@ impl Decoder {
         }
     }
 
-    /// Changes what the client may send, from the next header on: after AUTH, RESET or CONFIG SET.
+    /// Changes the limits from the next header on, after AUTH, RESET or CONFIG SET.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// Has large requests count against a node's memory in flight.
+    /// Sets the memory budget to which large requests are charged.
     pub fn set_budget(&mut self, budget: Arc<Budget>) {
         self.counting.budget = budget;
     }
 
-    /// The limits in force.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Bytes that arguments take which have been taken off the buffer for a request that is not complete: their own, and what
-    /// each needs beside them. With the buffer's length this is what Redis limits as `client-query-buffer-limit`, which is the
-    /// caller's to hold.
+    /// Returns the memory held by the arguments of an incomplete request, including overhead. The caller adds the buffer's length
+    /// and enforces `client-query-buffer-limit`.
     pub fn held(&self) -> usize {
         self.held
             .saturating_add(self.counting.held())
             .saturating_add(self.arguments.len().saturating_mul(size_of::<Bytes>()))
     }
 
-    /// The next request, taken off the front of `buffer`; `None` when more bytes are needed. Call again until then:
-    /// one read may bring many requests. A bulk that is under way gets room in the buffer in step with what has come
-    /// of it, so a reader needs no room of its own making beyond a usual read.
+    /// Removes the next request from `buffer`, or returns `None` if more bytes are needed. Call it until it returns `None`,
+    /// because one read may hold many requests. The decoder grows the buffer as a bulk string arrives, so the caller need only
+    /// reserve space for a normal read.
     ///
     /// # Errors
-    /// [`ProtocolError`], now and at every later call; [`ProtocolError::NoMemory`] only once.
+    /// Every later call returns the same [`ProtocolError`], except after [`ProtocolError::NoMemory`].
     #[inline]
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Arguments>, ProtocolError> {
         if let Some(error) = self.failed {
@@ -209,8 +203,8 @@ impl Decoder {
         })
     }
 
-    /// The next request if it is all there and ordinary. Everything else, and every error, is left for
-    /// [`Decoder::decode`], whose other path alone would do, only slower.
+    /// Fast path: decodes the next request if it is small and complete. Leaves all other input, including errors, to
+    /// [`Decoder::decode`].
     #[inline]
     pub fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
         if self.missing > 0 || self.failed.is_some() || self.counting.is_refused() {
@@ -228,7 +222,7 @@ impl Decoder {
         )
     }
 
-    /// Where each argument of the request at the front of the buffer begins and ends, and where the request does.
+    /// Returns the byte range of each argument of the first request in `buffer`, and the request's length.
     #[inline]
     fn ordinary<'a>(
         &self,
@@ -283,7 +277,7 @@ impl Decoder {
         Ok(Some(std::mem::take(&mut self.arguments)))
     }
 
-    /// Skips the rest of a request that was refused; false when it is not all there.
+    /// Skips the rest of a rejected request. Returns false if more bytes are needed.
     fn skip(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
         while self.missing > 0 {
             if self.bulk.is_none() {
@@ -299,13 +293,13 @@ impl Decoder {
         Ok(true)
     }
 
-    /// Reads the header of an array; false when it is not all there.
+    /// Reads an array header. Returns false if more bytes are needed.
     fn begin(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
         let Some((count, taken)) = self.header(buffer, ProtocolError::CountTooLong)? else {
             return Ok(false);
         };
         let count = count.ok_or(ProtocolError::InvalidCount)?;
-        // A count below one asks for nothing and is not answered.
+        // A request with a count below one is ignored and gets no reply.
         let count = usize::try_from(count).unwrap_or(0);
         if count > self.limits.max_arguments {
             return Err(ProtocolError::InvalidCount);
@@ -318,7 +312,7 @@ impl Decoder {
         Ok(true)
     }
 
-    /// Reads one argument; false when it is not all there.
+    /// Reads one argument. Returns false if more bytes are needed.
     #[inline]
     fn argument(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
         let length = match self.bulk {
@@ -376,8 +370,8 @@ impl Decoder {
         Ok(Some(length))
     }
 
-    /// The number in the line at the front of the buffer, after its first byte, and the length of that line with its
-    /// end; `None` when the line is not all there. The line ends with CR and one byte more.
+    /// Parses a header line. Returns the number after the type byte and the line's total length, or `None` if more bytes are
+    /// needed. The line ends with CR and any one byte.
     #[inline]
     fn header(
         &mut self,
@@ -410,8 +404,8 @@ impl Decoder {
             .map_err(|_| ProtocolError::UnbalancedQuotes)
     }
 
-    /// Where the first `mark` is, unless a NUL hides it. Where a line may end does not depend on how it arrives: a mark
-    /// beyond the limit is as good as none.
+    /// Returns the offset of the first `mark` byte, unless a NUL precedes it. A `mark` beyond the line limit is an error, so that
+    /// the result does not depend on how the input is fragmented.
     fn line_end(
         &mut self,
         buffer: &[u8],
@@ -432,8 +426,8 @@ impl Decoder {
     }
 }
 
-/// Nearly every header: one to three digits without a leading zero, and all of the line's end. Its mark, its number and
-/// its length. Anything else, valid or not, is for the careful way.
+/// Parses a complete header with one to three digits and no leading zero. Returns its type byte, number and length, or `None` to
+/// fall back to the slow path.
 #[inline]
 fn short_header(buffer: &[u8]) -> Option<(u8, usize, usize)> {
     let digits = |digits: [u8; 3]| {
@@ -459,8 +453,8 @@ fn short_header(buffer: &[u8]) -> Option<(u8, usize, usize)> {
     }
 }
 
-/// Makes room for as much again as has come, at least a read, but not beyond what is announced: a large bulk costs a
-/// few copies, and a lie costs nothing.
+/// Doubles the buffer's space, by at least one read and at most up to the declared length. A large bulk string needs few copies,
+/// and a false length causes no large allocation.
 fn make_room(buffer: &mut BytesMut, announced: usize) {
     let missing = announced.saturating_sub(buffer.len());
     let room = missing.min(buffer.len().max(READ_BYTES));
@@ -473,7 +467,7 @@ fn make_room(buffer: &mut BytesMut, announced: usize) {
 mod tests {
     use super::*;
 
-    /// All requests of `wire`, cut into pieces of `size` bytes, and the error that ends them.
+    /// Feeds `wire` to a decoder in chunks of `size` bytes, and returns the requests and the final error, if any.
     fn decode_by(
         limits: Limits,
         wire: &[u8],
@@ -526,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_below_one_and_empty_lines_are_no_requests() {
+    fn array_counts_below_one_and_empty_lines_are_ignored() {
         assert_eq!(
             requests(b"*0\r\n*-1\r\n*-7\r\n\r\n\n  \r\nPING\n*0\r\n"),
             [vec!["PING"]]
@@ -547,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_came_in_two_pieces_leaves_no_trace_for_the_next_line() {
+    fn a_fragmented_header_does_not_affect_parsing_of_the_next_line() {
         let mut decoder = Decoder::new(Limits::default());
         let mut buffer = BytesMut::from("*1");
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
@@ -566,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_the_texts_of_redis() {
+    fn protocol_error_messages_match_redis() {
         let long = |first: &str| [first.as_bytes(), &[b'1'; MAX_INLINE_BYTES + 1]].concat();
         for (wire, expected) in [
             (b"*x\r\n".to_vec(), "invalid multibulk length"),
@@ -599,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_that_is_no_text_is_quoted_as_it_is() {
+    fn protocol_errors_quote_non_utf8_bytes_unchanged() {
         assert_eq!(
             &ProtocolError::ExpectedBulk(0xff).reply()[..],
             b"ERR Protocol error: expected '$', got '\xff'"
@@ -632,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_request_of_too_many_arguments_is_refused_like_one_that_comes_in_pieces() {
+    fn the_argument_limit_applies_to_both_complete_and_fragmented_requests() {
         let request =
             |count: usize| [format!("*{count}\r\n"), "$1\r\na\r\n".repeat(count)].concat();
         let ten = decode_by(unauthenticated(), request(10).as_bytes(), usize::MAX);
@@ -649,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_grow_within_a_pipeline() {
+    fn limits_raised_after_auth_apply_to_the_rest_of_the_pipeline() {
         let mut decoder = Decoder::new(unauthenticated());
         let mut buffer = BytesMut::from("AUTH secret\r\n*11\r\n");
         assert_eq!(decoder.decode(&mut buffer).unwrap().unwrap()[0], "AUTH");
@@ -659,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_final() {
+    fn the_decoder_keeps_failing_after_a_protocol_error() {
         let mut decoder = Decoder::new(Limits::default());
         assert_eq!(
             decoder.decode(&mut BytesMut::from("*x\r\n")),
@@ -688,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_received_request_is_held_and_counted() {
+    fn a_partial_request_is_buffered_and_its_memory_is_counted() {
         let mut decoder = Decoder::new(Limits::default());
         let mut buffer = BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe");
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
@@ -705,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_bulk_gets_room_only_as_it_comes() {
+    fn the_buffer_grows_with_received_bytes_not_with_the_declared_length() {
         let mut decoder = Decoder::new(Limits::default());
         let mut buffer = BytesMut::new();
         buffer.extend_from_slice(b"*1\r\n$1000000\r\n");

@@ -1,6 +1,6 @@
-//! Replies as bytes, in RESP2 or RESP3.
+//! Encodes replies in RESP2 or RESP3.
 //!
-//! Deliberately absent: attributes and streamed types of RESP3, which Redis does not send either.
+//! RESP3 attributes and streamed types are not implemented. Redis does not send them either.
 
 use super::long::ReplyShape;
 use super::reply::{MAX_DEPTH, Reply, TOO_DEEP};
@@ -8,18 +8,18 @@ use crate::base::num::format_f64;
 use bytes::{BufMut, BytesMut};
 use memchr::memchr2;
 
-/// The protocol that a client speaks: 2 until it says `HELLO 3`.
+/// A client's protocol version: RESP2 until it sends `HELLO 3`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Protocol {
     /// RESP2: statuses, errors, integers, bulks and arrays.
     #[default]
     Resp2,
-    /// RESP3: maps, sets, doubles, truth values, pushes and more.
+    /// RESP3: adds maps, sets, doubles, booleans, pushes and more.
     Resp3,
 }
 
-/// Appends `reply` as a client of `protocol` is to see it. CR and LF inside a line become spaces, as in Redis; what is
-/// nested deeper than [`MAX_DEPTH`] becomes an error in its place.
+/// Encodes `reply` in `protocol`. CR and LF inside a line become spaces, as in Redis. Items nested deeper than [`MAX_DEPTH`] are
+/// replaced by an error.
 pub fn encode(reply: &Reply, protocol: Protocol, out: &mut BytesMut) {
     encode_at(reply, protocol, 0, out);
 }
@@ -83,7 +83,7 @@ pub(super) fn encode_pair(shape: ReplyShape, protocol: Protocol, out: &mut Bytes
     }
 }
 
-/// Longest header: a mark, 20 digits or sign, CR LF.
+/// The maximum header length: a type byte, 20 digits including any sign, and CR LF.
 const HEADER_BYTES: usize = 24;
 
 fn header(mark: u8, count: usize, out: &mut BytesMut) {
@@ -216,7 +216,7 @@ mod tests {
         String::from_utf8_lossy(&encoded(reply, protocol)).into_owned()
     }
 
-    /// What redis-protocol is to make of `reply` in RESP2.
+    /// Returns the RESP2 frame that redis-protocol should decode for `reply`.
     fn frame2(reply: &Reply) -> Frame2 {
         let many = |items: &[Reply]| Frame2::Array(items.iter().map(frame2).collect());
         match reply {
@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    /// What redis-protocol is to make of `reply` in RESP3.
+    /// Returns the RESP3 frame that redis-protocol should decode for `reply`.
     fn frame3(reply: &Reply) -> Frame3 {
         let attributes = None;
         let many = |items: &[Reply]| items.iter().map(frame3).collect::<Vec<_>>();
@@ -334,7 +334,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn another_decoder_reads_what_is_encoded(reply in any_reply()) {
+        fn the_redis_protocol_crate_decodes_encoded_replies(reply in any_reply()) {
             let bytes = encoded(&reply, Protocol::Resp2);
             let read = redis_protocol::resp2::decode::decode_bytes(&bytes).unwrap();
             prop_assert_eq!(read, Some((frame2(&reply), bytes.len())));
@@ -344,9 +344,9 @@ mod tests {
         }
 
         #[test]
-        fn a_line_stays_one_line(raw: Vec<u8>) {
+        fn status_and_error_replies_contain_no_embedded_line_breaks(raw: Vec<u8>) {
             let ends = raw.iter().rev().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
-            // Of an error the line breaks at its end go, as in Redis.
+            // Trailing line breaks are trimmed from errors, as in Redis.
             let replies = [(Reply::Simple(raw.clone().into()), 0), (Reply::Error(raw.clone().into()), ends)];
             for (reply, shorter) in replies {
                 let line = encoded(&reply, Protocol::Resp2);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_is_written_as_redis_writes_it() {
+    fn every_reply_type_is_encoded_as_in_redis() {
         let item = || vec![Reply::Int(1)];
         for (reply, resp2, resp3) in [
             (Reply::ok(), "+OK\r\n", "+OK\r\n"),
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nested_too_deep_is_an_error_in_its_place() {
+    fn items_nested_too_deeply_are_replaced_by_an_error() {
         let whole = |depth| text(&nested(depth), Protocol::Resp3);
         assert_eq!(
             whole(MAX_DEPTH),

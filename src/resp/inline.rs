@@ -40,7 +40,7 @@ fn word(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), UnbalancedQuotes> {
     }
 }
 
-/// One step inside quotes: a byte and what follows it, or nothing at the closing quote.
+/// Parses one byte inside quotes. Returns the byte (`None` at the closing quote) and the remaining input.
 type Step = fn(&[u8]) -> Result<(Option<u8>, &[u8]), UnbalancedQuotes>;
 
 fn quoted(
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_split_at_blanks_and_quotes_are_undone() {
+    fn arguments_are_split_at_whitespace_and_unquoted() {
         let cases: [(&str, &[&[u8]]); 15] = [
             ("", &[]),
             (" \t\x0b\x0c ", &[]),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_that_are_open_or_closed_inside_a_word_are_refused() {
+    fn unclosed_quotes_and_quotes_closed_mid_argument_are_rejected() {
         for line in [
             r#"""#,
             r#"a "b"#,

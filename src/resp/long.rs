@@ -1,10 +1,8 @@
-//! Replies that are longer than memory should hold: written while they are read.
+//! Streamed replies, for results that are too large to hold in memory.
 //!
-//! A [`Long`] knows how many elements it has, which stands first on the wire, and takes them from
-//! where they are kept when there is room to write them. A caller that needs all of it at once (a
-//! transaction, a script) asks for the [`whole`](Long::whole). Elements that lie elsewhere come in
-//! [parts](Long::elsewhere). Deliberately absent: what the elements are, which threads read them,
-//! and sockets.
+//! A [`Long`] provides its element count, which is sent first, and reads the elements as the connection can take them. A
+//! transaction or script that needs the full reply calls [`Long::whole`]. Elements on another node arrive in
+//! [parts](Long::elsewhere). This module does not depend on data types, threads or sockets.
 //!
 //! A collection is read from a snapshot, without its region's lock. Since the count is sent first, a failed read must
 //! close the connection, unless the reply can be [resumed](Long::resume_from).
@@ -27,21 +25,19 @@ use crate::memory::{HEADROOM, NoHeadroom};
 /// The kind of aggregate that a reply's elements form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyShape {
-    /// An array of them.
     Array,
-    /// A set of them.
     Set,
-    /// A map: of each two the first is a key, and the second its value.
+    /// Elements alternate between key and value.
     Map,
-    /// An array of pairs: of each two elements.
+    /// Consecutive elements form an array of pairs.
     Pairs,
-    /// A map of names; to RESP2 an array of pairs.
+    /// A map in RESP3, an array of pairs in RESP2.
     Named,
-    /// One bulk string, of which they are the pieces. It is counted in bytes.
+    /// The elements are chunks of one bulk string, and the count is in bytes.
     Bulk,
 }
 
-/// A reply that is read while it is written. Its clones are one reply, which can be taken once.
+/// A streamed reply. Clones share one stream, which can be consumed only once.
 #[derive(Clone)]
 pub struct Long {
     shape: ReplyShape,
@@ -49,28 +45,28 @@ pub struct Long {
 }
 
 struct Rest {
-    /// Says how many there are, once.
+    /// Computes the element count on first use.
     count: Option<Box<dyn FnOnce() -> u64 + Send>>,
     left: u64,
     items: Items,
-    /// Brings what follows them.
+    /// Fetches the next batch when `items` is exhausted.
     more: Option<More>,
     resume: Option<Box<Resume>>,
 }
 
-/// Elements in order. An error among them says that they cannot be read to their end.
+/// The elements in order. An error element means that the rest cannot be read.
 type Items = Box<dyn Iterator<Item = Reply> + Send>;
 
-/// Asks for the next elements, of which there is at least one.
+/// Fetches the next non-empty batch of elements.
 type More = Box<dyn FnMut() -> BoxFuture<'static, Vec<Reply>> + Send>;
 
 /// How far a reply was read.
 pub enum ReadProgress {
-    /// Until there was enough.
+    /// The consumer stopped before the end of the reply.
     Enough,
-    /// To its end.
+    /// The reply was read to its end.
     All,
-    /// To the end of what is here: this has to be waited for and [brought](Long::bring).
+    /// The local elements are exhausted. Await this future, and pass its result to [`Long::bring`].
     Here(BoxFuture<'static, Vec<Reply>>),
 }
 
@@ -85,7 +81,7 @@ impl ReplyShape {
         encode_head(self, count, protocol, out);
     }
 
-    /// Appends an item; `left` is how many there were left, this one included.
+    /// Encodes an item. `left` is the remaining count, including this item.
     pub fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
         if let (ReplyShape::Bulk, Reply::Bulk(piece)) = (self, item) {
             out.extend_from_slice(piece);
@@ -98,7 +94,7 @@ impl ReplyShape {
         encode(item, protocol, out);
     }
 
-    /// A reply of this shape.
+    /// Builds an in-memory reply of this shape from `items`.
     pub fn reply(self, items: Vec<Reply>) -> Reply {
         match self {
             ReplyShape::Array => Reply::Array(items),
@@ -119,7 +115,7 @@ impl ReplyShape {
         }
     }
 
-    /// How much an item counts.
+    /// Returns an item's contribution to the count: its length for a bulk string chunk, and otherwise 1.
     fn size_of(self, item: &Reply) -> u64 {
         match (self, item) {
             (ReplyShape::Bulk, Reply::Bulk(piece)) => piece.len() as u64,
@@ -138,7 +134,7 @@ fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
 }
 
 impl Long {
-    /// A reply of `count` items; a pair counts as two.
+    /// Returns a reply of `count` items; a pair counts as two.
     pub fn new(
         shape: ReplyShape,
         count: u64,
@@ -147,7 +143,7 @@ impl Long {
         Long::counted(shape, move || count, items)
     }
 
-    /// A bulk string that is written a piece at a time.
+    /// Returns a bulk string that is written a piece at a time.
     pub fn of_bytes(bytes: Bytes, piece: usize) -> Long {
         let len = bytes.len();
         let pieces = (0..len).step_by(piece);
@@ -155,7 +151,7 @@ impl Long {
         Long::new(ReplyShape::Bulk, len as u64, pieces)
     }
 
-    /// A reply whose items are not counted yet: `count` is called when the reply is written.
+    /// Returns a reply whose items are not counted yet: `count` is called when the reply is written.
     pub fn counted(
         shape: ReplyShape,
         count: impl FnOnce() -> u64 + Send + 'static,
@@ -173,7 +169,7 @@ impl Long {
         )
     }
 
-    /// A reply of `count` items of which `first` are here; `more` brings the next.
+    /// Creates a reply of `count` items that starts with `first` and fetches the rest with `more`.
     pub fn elsewhere(
         shape: ReplyShape,
         count: u64,
@@ -200,7 +196,6 @@ impl Long {
         }
     }
 
-    /// The kind of aggregate that the elements form.
     pub fn shape(&self) -> ReplyShape {
         self.shape
     }
@@ -210,12 +205,12 @@ impl Long {
         self.rest.lock().resume = Some(Resume::new(second));
     }
 
-    /// Whether some elements have to be fetched from elsewhere.
+    /// Returns whether some elements must be fetched from another node.
     pub fn is_elsewhere(&self) -> bool {
         self.rest.lock().more.is_some()
     }
 
-    /// How many elements were not read yet; to count them may take as long as reading them.
+    /// Returns the number of unread elements. Counting them may take as long as reading them.
     pub fn left(&self) -> u64 {
         let mut rest = self.rest.lock();
         if let Some(count) = rest.count.take() {
@@ -224,7 +219,7 @@ impl Long {
         rest.left
     }
 
-    /// The whole reply at once, if its elements are here; an error if they cannot be read, or do not fit.
+    /// Collects a reply whose elements are all local. Returns an error reply if they cannot be read or do not fit in memory.
     pub fn whole(&self) -> Reply {
         let mut rest = self.rest.lock();
         let (mut items, mut growth) = (Vec::new(), HEADROOM.growth());
@@ -240,7 +235,7 @@ impl Long {
         self.shape.reply(items)
     }
 
-    /// The whole reply at once, fetching the elements that are elsewhere.
+    /// Collects the whole reply, fetching remote elements.
     pub async fn gathered(&self) -> Reply {
         let (mut items, mut growth) = (Vec::new(), HEADROOM.growth());
         loop {
@@ -259,10 +254,10 @@ impl Long {
         }
     }
 
-    /// Reads on as long as `take` wants more; it is told each element and how many are left, that one included.
+    /// Passes elements to `take` until it returns false. `take` also receives the remaining count, including the current element.
     ///
     /// # Errors
-    /// When fewer elements can be read than were promised.
+    /// Fails if fewer elements can be read than the header declared.
     pub fn read(&self, mut take: impl FnMut(Reply, u64) -> bool) -> Result<ReadProgress, Broken> {
         let mut left = self.left();
         let mut rest = self.rest.lock();
@@ -336,7 +331,7 @@ mod tests {
         Long::new(shape, count, (0..there).map(Reply::Int))
     }
 
-    /// A reply of numbers that come in parts of three, of which the first is here.
+    /// Creates a streamed reply of numbers in batches of three. Only the first batch is local.
     fn numbers_elsewhere(shape: ReplyShape, count: u64, there: i64) -> Long {
         let part = move |from: i64| {
             (from..there.min(from + 3))
@@ -369,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn in_pieces_it_is_what_it_is_as_a_whole_wherever_it_lies() {
+    fn local_and_remote_streamed_replies_encode_like_buffered_replies() {
         for shape in [
             ReplyShape::Array,
             ReplyShape::Set,
@@ -397,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lacks_elements_says_so() {
+    fn a_streamed_reply_with_missing_elements_fails() {
         assert!(written(&numbers(ReplyShape::Array, 3, 2), Protocol::Resp2).is_err());
         assert!(written(&numbers_elsewhere(ReplyShape::Array, 9, 8), Protocol::Resp2).is_err());
         assert!(

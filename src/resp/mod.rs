@@ -1,10 +1,8 @@
-//! What a client says and hears: requests decoded from its bytes, replies encoded for its protocol.
+//! The Redis protocol (RESP): decodes requests and encodes replies.
 //!
-//! [`decode`] takes requests off a connection's buffer as they complete; [`inline`] splits those that people type;
-//! [`reply`] is the answer as a value, with a compact form for between nodes; [`mod@encode`] writes it in RESP2 or
-//! RESP3; [`long`] is one that is read while it is written,
-//! and [`parts`] what one consists of. [`client_side`] is the other direction.
-//! Deliberately absent: sockets, commands, and any knowledge of what an argument means.
+//! [`decode`] reads requests from a connection's buffer, and [`inline`] splits inline commands. [`reply`] defines the reply type
+//! and its encoding between nodes, and [`mod@encode`] writes it as RESP2 or RESP3. [`long`] streams large replies, [`parts`] has
+//! accessors, and [`client_side`] implements the client. This module does not depend on sockets or commands.
 
 pub mod client_side;
 pub mod decode;

@@ -2,7 +2,7 @@
 
 use super::Reply;
 
-/// The text of a reply; nothing if it has none.
+/// Returns a scalar reply as text, or an empty string for other replies.
 pub fn text(reply: &Reply) -> String {
     match reply {
         Reply::Simple(text) | Reply::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
@@ -13,7 +13,7 @@ pub fn text(reply: &Reply) -> String {
     }
 }
 
-/// A field of a map; nil if there is none.
+/// Returns a field of a map; nil if there is none.
 pub fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
     const NIL: &Reply = &Reply::Nil;
     let Reply::Map(pairs) = map else { return NIL };
@@ -23,7 +23,6 @@ pub fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
     found.map_or(NIL, |(_, value)| value)
 }
 
-/// The items of an array.
 pub fn items(reply: &Reply) -> &[Reply] {
     if let Reply::Array(items) = reply {
         items
@@ -32,7 +31,6 @@ pub fn items(reply: &Reply) -> &[Reply] {
     }
 }
 
-/// An integer.
 pub fn int(reply: &Reply) -> Option<i64> {
     if let Reply::Int(number) = reply {
         Some(*number)

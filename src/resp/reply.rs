@@ -1,5 +1,4 @@
-//! The answer to a command as a value, shaped for RESP3; [`encode()`](super::encode()) writes it down for the
-//! protocol a client speaks.
+//! The reply to a command, modelled on RESP3. [`encode()`](super::encode()) writes it in the client's protocol.
 //!
 //! A node that forwards a command gets its reply back in the compact form of [`Reply::put`] and [`Reply::read`], so
 //! that the client's own node can write it in the client's protocol. Tags of that form are only ever appended.
@@ -9,64 +8,59 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, pu
 use crate::memory::NoHeadroom;
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Deepest nesting of a reply. Deeper ones are written as an error in the place of what lies too deep.
+/// The maximum nesting depth of a reply. Deeper items are replaced by an error.
 pub const MAX_DEPTH: usize = 32;
 
-/// What stands where a reply is nested too deep.
+/// The error that replaces an item nested too deeply.
 pub(super) const TOO_DEEP: &[u8] = b"ERR reply is nested too deep";
 
-/// A reply. Variants are named for what they mean; a client of RESP2 gets the nearest that RESP2 has.
+/// A command's reply. A RESP2 client receives the closest RESP2 type.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
     /// A status, `+OK`.
     Simple(Bytes),
     /// An error: its code in capitals, a space, its text; no CR LF.
     Error(Bytes),
-    /// An integer.
     Int(i64),
-    /// Bytes of any kind.
     Bulk(Bytes),
-    /// Nothing; to RESP2 as a bulk that is not there.
+    /// Null; a null bulk string in RESP2.
     Nil,
-    /// Nothing; to RESP2 as an array that is not there: an aborted EXEC, a timed out BLPOP.
+    /// Null; a null array in RESP2, as for an aborted EXEC or a BLPOP timeout.
     NilArray,
     /// A blocking command has no result yet. The caller retries with these arguments, in which
     /// references to "now" are replaced by what they meant at that moment. A client sees a null
     /// array.
     NotYet(Vec<Bytes>),
-    /// Replies in order.
     Array(Vec<Reply>),
-    /// Pairs in order; to RESP2 a flat array.
+    /// An ordered map; a flat array in RESP2.
     Map(Vec<(Reply, Reply)>),
-    /// Pairs in order, of which a first may come more than once: an array of arrays; to RESP2 a flat array.
+    /// Pairs whose keys may repeat: an array of arrays in RESP3, a flat array in RESP2.
     Pairs(Vec<(Reply, Reply)>),
-    /// Pairs in order, each first once: a map; to RESP2 an array of arrays.
+    /// Pairs with unique keys: a map in RESP3, an array of arrays in RESP2.
     Named(Vec<(Reply, Reply)>),
-    /// Replies without order or repetition; to RESP2 an array.
+    /// An unordered set; an array in RESP2.
     Set(Vec<Reply>),
-    /// A float; to RESP2 as bulk.
+    /// A double; a bulk string in RESP2.
     Double(f64),
-    /// A float in these digits; to RESP2 as bulk.
+    /// A preformatted double; a bulk string in RESP2.
     Decimal(Bytes),
-    /// A truth value; to RESP2 1 or 0.
+    /// A boolean; 1 or 0 in RESP2.
     Bool(bool),
-    /// An integer of any length, as decimal digits; to RESP2 as bulk.
+    /// An integer of any length in decimal digits; a bulk string in RESP2.
     BigNumber(Bytes),
-    /// Text for people to read, with its kind; to RESP2 as bulk.
+    /// Human-readable text with a format tag; a bulk string in RESP2.
     Verbatim {
         /// Three letters, `txt` or `mkd`.
         format: [u8; 3],
-        /// The text.
         text: Bytes,
     },
-    /// What a client gets without asking: messages of its subscriptions, invalidations; to RESP2 an array.
+    /// An out-of-band message, such as a Pub/Sub message or an invalidation; an array in RESP2.
     Push(Vec<Reply>),
-    /// Not one reply but several, one after the other: a confirmation for each channel of a SUBSCRIBE. Never inside
-    /// another, never between nodes.
+    /// Consecutive top-level replies, such as one confirmation per channel of a SUBSCRIBE. Never nested or sent between nodes.
     Several(Vec<Reply>),
-    /// Many replies, read while they are written; also under a [name](Reply::Named). Inside another all of it at once.
+    /// A reply that is streamed at the top level or as a value of [`Reply::Named`]. In any other position it is buffered in full.
     Long(Long),
-    /// The replies for RESP2 and RESP3, where neither follows from the other.
+    /// Separate replies for RESP2 and RESP3, if neither can be derived from the other.
     ByProtocol(Box<[Reply; 2]>),
 }
 
@@ -77,42 +71,35 @@ impl From<NoHeadroom> for Reply {
 }
 
 impl Reply {
-    /// `+OK`.
     pub const fn ok() -> Self {
         Reply::Simple(Bytes::from_static(b"OK"))
     }
 
-    /// A status.
     pub const fn status(text: &'static str) -> Self {
         Reply::Simple(Bytes::from_static(text.as_bytes()))
     }
 
-    /// An error with its code, as `ERR syntax error`.
+    /// Creates an error reply. `text` includes the code, as in `ERR syntax error`.
     pub fn error(text: impl Into<String>) -> Self {
         Reply::Error(Bytes::from(text.into()))
     }
 
-    /// A bulk string.
     pub fn bulk(bytes: impl Into<Bytes>) -> Self {
         Reply::Bulk(bytes.into())
     }
 
-    /// A bulk string, or nil.
     pub fn bulk_or_nil(bytes: Option<Bytes>) -> Self {
         bytes.map_or(Reply::Nil, Reply::Bulk)
     }
 
-    /// A bulk string of static text.
     pub const fn bulk_static(text: &'static str) -> Self {
         Reply::Bulk(Bytes::from_static(text.as_bytes()))
     }
 
-    /// Replies in order.
     pub fn array(items: impl IntoIterator<Item = Reply>) -> Self {
         Reply::Array(items.into_iter().collect())
     }
 
-    /// Pairs under names.
     pub fn map(pairs: impl IntoIterator<Item = (&'static str, Reply)>) -> Self {
         Reply::Map(
             pairs
@@ -122,12 +109,11 @@ impl Reply {
         )
     }
 
-    /// One reply for each protocol.
     pub fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
         Reply::ByProtocol(Box::new([resp2, resp3]))
     }
 
-    /// Text for people.
+    /// Creates a verbatim string in `txt` format.
     pub fn text(text: impl Into<Bytes>) -> Self {
         Reply::Verbatim {
             format: *b"txt",
@@ -135,12 +121,12 @@ impl Reply {
         }
     }
 
-    /// Whether this is a [`Reply::Named`] with a [`Reply::Long`] among its values.
+    /// Returns whether this is a [`Reply::Named`] with a [`Reply::Long`] among its values.
     pub fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }
 
-    /// The reply with all that would be read while it is written, for one who needs it more than once.
+    /// Buffers all streamed parts, so that the reply can be used more than once.
     pub fn into_whole(self) -> Reply {
         match self {
             Reply::Long(long) => long.whole(),
@@ -152,12 +138,12 @@ impl Reply {
         }
     }
 
-    /// About how much memory it holds, with what its bytes lie in.
+    /// Estimates the memory held, including allocation overhead.
     pub fn memory(&self) -> usize {
         self.weight() + 3 * size_of::<Reply>()
     }
 
-    /// About how many bytes it takes, but for what is read while it is written.
+    /// Estimates the size in bytes, excluding streamed parts.
     pub fn weight(&self) -> usize {
         let pair = |(one, other): &(Reply, Reply)| one.weight() + other.weight();
         8 + match self {
@@ -171,12 +157,11 @@ impl Reply {
         }
     }
 
-    /// Whether this is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Reply::Error(_))
     }
 
-    /// Appends the compact form.
+    /// Encodes the reply in the compact format used between nodes.
     pub fn put(&self, out: &mut BytesMut) {
         self.put_at(0, out);
     }
@@ -220,11 +205,10 @@ impl Reply {
         }
     }
 
-    /// Reads the compact form off the front of `reader`; bytes are slices of what it reads from.
+    /// Decodes the output of [`Reply::put`]. Strings are zero-copy slices of the input.
     ///
     /// # Errors
-    /// [`DecodeError`] for an unknown tag, a length or count beyond what is there, or nesting deeper than
-    /// [`MAX_DEPTH`].
+    /// [`DecodeError`] for an unknown tag, truncated input, or nesting deeper than [`MAX_DEPTH`].
     pub fn read(reader: &mut Reader) -> Decoded<Self> {
         Self::read_at(reader, 0)
     }
@@ -267,7 +251,7 @@ impl Reply {
     }
 }
 
-/// Tags of the compact form. Never changed or used again, only appended.
+/// The type tags of the encoding between nodes. Add new ones; never change or reuse one.
 mod tag {
     pub const SIMPLE: u8 = 1;
     pub const ERROR: u8 = 2;
@@ -291,7 +275,7 @@ mod tag {
     pub const BY_PROTOCOL: u8 = 20;
 }
 
-/// Most replies that room is made for before they have been read: one byte on the wire is forty in memory.
+/// The maximum number of items to preallocate, because one byte on the wire takes forty in memory.
 const MAX_RESERVED: usize = 1024;
 
 fn put_tagged(tag: u8, bytes: &[u8], out: &mut BytesMut) {
@@ -356,7 +340,7 @@ pub(super) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Any reply that RESP3 can carry: lines without CR and LF, numbers that are numbers.
+    /// Generates replies that RESP3 can represent: no CR or LF in lines, and no NaN.
     pub fn any_reply() -> impl Strategy<Value = Reply> {
         let line = || "[ -~]{0,12}".prop_map(Bytes::from);
         let bytes = || prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
@@ -381,7 +365,7 @@ pub(super) mod tests {
         ];
         leaf.prop_recursive(4, 24, 5, move |inner| {
             let many = || prop::collection::vec(inner.clone(), 0..5);
-            // What other decoders keep in hash tables is simple here, and never there twice.
+            // Map keys and set members are unique strings, because other decoders store them in hash tables.
             prop_oneof![
                 many().prop_map(Reply::Array),
                 many().prop_map(Reply::Push),
@@ -417,7 +401,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn what_is_put_is_read_back(reply in any_reply()) {
+        fn binary_encoding_round_trips(reply in any_reply()) {
             let mut reader = Reader::new(compact(&reply));
             prop_assert_eq!(Reply::read(&mut reader), Ok(reply));
             prop_assert_eq!(reader.finish(), Ok(()));
@@ -429,7 +413,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn a_cut_reply_is_refused(reply in any_reply(), keep in 0.0..1.0) {
+        fn a_truncated_compact_reply_is_rejected(reply in any_reply(), keep in 0.0..1.0) {
             let whole = compact(&reply);
             let cut = (whole.len() as f64 * keep) as usize;
             prop_assert!(Reply::read(&mut Reader::new(whole.slice(..cut))).is_err());
@@ -437,12 +421,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_reply_fits_its_place_in_memory() {
+    fn the_reply_type_is_at_most_48_bytes() {
         assert!(size_of::<Reply>() <= 48);
     }
 
     #[test]
-    fn nesting_is_kept_to_the_limit_and_cut_beyond_it() {
+    fn nesting_round_trips_up_to_the_limit_and_becomes_an_error_beyond_it() {
         let deepest = nested(MAX_DEPTH);
         assert_eq!(
             Reply::read(&mut Reader::new(compact(&deepest))),
@@ -462,7 +446,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_count_beyond_the_bytes_is_truncation_not_an_allocation() {
+    fn a_huge_item_count_fails_as_truncated_without_allocating() {
         let mut raw = vec![tag::MAP];
         put_varint(&mut raw, u64::MAX);
         assert_eq!(
@@ -472,7 +456,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn bytes_that_are_read_are_slices_of_the_frame() {
+    fn decoded_strings_are_zero_copy_slices_of_the_frame() {
         let frame = compact(&Reply::bulk("value of some length"));
         let Ok(Reply::Bulk(bytes)) = Reply::read(&mut Reader::new(frame.clone())) else {
             panic!("a bulk")

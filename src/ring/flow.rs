@@ -1,21 +1,20 @@
-//! The cheapest way to carry as much as possible through a network of pipes: min-cost max-flow, small and exact.
+//! A small, exact min-cost max-flow solver.
 //!
-//! The planner's networks are wide and shallow, and their costs are 0 or 1. So paths are not sought one by one: for
-//! each length a path can have (there are few), all shortest paths are filled at once, as Dinic's algorithm does it.
-//! Everything runs in the order in which pipes were laid, so one network has one answer, everywhere.
+//! The planner's networks are wide and shallow, with costs of 0 or 1. There are few distinct path lengths, so the solver
+//! saturates all shortest paths of one length at once, as in Dinic's algorithm. Edges are tried in insertion order, so the result
+//! is deterministic.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-/// A point where pipes meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Vertex(usize);
 
-/// A pipe, to ask later how much it carries.
+/// A handle to an edge, for querying its flow after solving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pipe(usize);
 
-/// Pipes between vertices. Pipe `i` and its way back are edges `i` and `i ^ 1`.
+/// A flow network. Edge `i` has the reverse edge `i ^ 1`.
 #[derive(Debug, Default)]
 pub(super) struct Network {
     edges: Vec<Edge>,
@@ -30,14 +29,12 @@ struct Edge {
 }
 
 impl Network {
-    /// A new vertex.
     pub(super) fn vertex(&mut self) -> Vertex {
         self.leaving.push(Vec::new());
         Vertex(self.leaving.len() - 1)
     }
 
-    /// Lays a pipe that can carry `room` units, each at `cost`, which is not negative. A vertex tries its pipes in the
-    /// order in which they were laid.
+    /// Adds an edge with capacity `room` and a `cost` per unit. A vertex's edges are tried in insertion order.
     pub(super) fn pipe(&mut self, from: Vertex, to: Vertex, room: u64, cost: u32) -> Pipe {
         let pipe = self.edges.len();
         self.edges.push(Edge {
@@ -55,12 +52,12 @@ impl Network {
         Pipe(pipe)
     }
 
-    /// How much `pipe` carries.
+    /// Returns the flow through an edge.
     pub(super) fn carried(&self, pipe: Pipe) -> u64 {
         self.edges[pipe.0 ^ 1].room
     }
 
-    /// Carries as much as possible from `source` to `sink`, at the least cost. Returns how much.
+    /// Computes a minimum-cost maximum flow from `source` to `sink`, and returns its value.
     pub(super) fn fill(&mut self, source: Vertex, sink: Vertex) -> u64 {
         let mut potential = vec![0; self.leaving.len()];
         let mut total = 0;
@@ -104,7 +101,7 @@ impl Network {
         true
     }
 
-    /// How many edges each vertex is away from the source, along edges of reduced cost 0.
+    /// Returns each vertex's distance from the source, counting only edges of reduced cost 0.
     fn levels(&self, source: usize, potential: &[i64]) -> Vec<usize> {
         let mut levels = vec![UNREACHED; potential.len()];
         let mut queue = VecDeque::from([source]);
@@ -123,8 +120,8 @@ impl Network {
         levels
     }
 
-    /// Fills paths that climb one level with each edge until there are none; returns how much they took. A dead end
-    /// loses its level, so that nobody enters it again.
+    /// Sends a blocking flow through the level graph, and returns its value. Dead ends are marked unreachable so that they are
+    /// not revisited.
     fn fill_level(
         &mut self,
         source: usize,
@@ -159,7 +156,7 @@ impl Network {
         }
     }
 
-    /// Sends what the narrowest edge of `path` allows.
+    /// Augments `path` by its bottleneck capacity.
     fn push(&mut self, path: &[usize]) -> u64 {
         let amount = path
             .iter()
@@ -185,7 +182,7 @@ impl Network {
     }
 }
 
-/// One above it is still a number, and no level.
+/// The level of an unreachable vertex. Adding 1 neither overflows nor yields a valid level.
 const UNREACHED: usize = usize::MAX - 1;
 
 #[cfg(test)]
@@ -193,7 +190,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Workers with the jobs they may take and what each would cost; every job has room for one.
+    /// Assigns workers to jobs with the flow solver, at most one worker per job. Returns the number of jobs taken and the total
+    /// cost.
     fn assign(costs: &[Vec<Option<u32>>], jobs: usize) -> (u64, u64) {
         let mut net = Network::default();
         let (source, sink) = (net.vertex(), net.vertex());
@@ -244,7 +242,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn assignments_are_as_many_and_as_cheap_as_trying_everything_finds(
+        fn min_cost_assignment_matches_brute_force(
             costs in prop::collection::vec(prop::collection::vec(prop::option::of(0u32..4), 4), 1..5)
         ) {
             prop_assert_eq!(assign(&costs, 4), assign_naively(&costs, 0));
@@ -252,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_carried_is_limited_by_the_narrowest_cut() {
+    fn maximum_flow_equals_the_minimum_cut() {
         let mut net = Network::default();
         let (source, middle, sink) = (net.vertex(), net.vertex(), net.vertex());
         let wide = net.pipe(source, middle, 10, 0);

@@ -1,5 +1,5 @@
-//! Golden vectors: where keys and partitions lie, written down. A change here moves data in every cluster there is; it
-//! must be meant, and old layouts must stay readable.
+//! Golden vectors for the placement of keys and partitions. Changing them moves data in every existing cluster, so it must be
+//! intentional, and old layouts must stay readable.
 
 use super::*;
 use crate::base::id::{NodeId, Partition};
@@ -24,7 +24,7 @@ fn layout(
     )
 }
 
-/// The rows of some partitions, as text.
+/// Formats the owner lists of the given partitions.
 fn rows(layout: &Layout, partitions: &[u16]) -> Vec<String> {
     let row = |partition: &u16| {
         let owners: Vec<String> = layout
@@ -38,7 +38,7 @@ fn rows(layout: &Layout, partitions: &[u16]) -> Vec<String> {
 }
 
 #[test]
-fn tokens_stay_where_they_are() {
+fn key_tokens_match_golden_values() {
     for (key, raw) in [
         ("", 0x0000_2d06_8005_38d3),
         ("foo", 0x2f96_ab6e_5f64_077e),
@@ -51,7 +51,7 @@ fn tokens_stay_where_they_are() {
 }
 
 #[test]
-fn partitions_stay_where_they_are() {
+fn key_partitions_match_golden_values() {
     let of = |count, key: &[u8]| Partitions::new(count).unwrap().of_key(key);
     assert_eq!(of(256, b"foo"), Partition(190));
     assert_eq!(of(1, b"foo"), Partition(0));
@@ -60,7 +60,7 @@ fn partitions_stay_where_they_are() {
 }
 
 #[test]
-fn three_nodes_and_then_five_stay_as_they_are() {
+fn layouts_growing_from_three_to_five_nodes_match_golden_values() {
     let nodes = [
         (1, 1, "a"),
         (2, 1, "a"),
@@ -83,7 +83,7 @@ fn three_nodes_and_then_five_stay_as_they_are() {
 }
 
 #[test]
-fn nodes_of_several_weights_and_zones_stay_as_they_are() {
+fn layout_with_mixed_weights_and_zones_matches_golden_values() {
     let mixed = [
         (10, 4, "north"),
         (20, 2, "north"),
@@ -101,7 +101,7 @@ fn nodes_of_several_weights_and_zones_stay_as_they_are() {
 }
 
 #[test]
-fn twenty_nodes_in_four_zones_stay_as_they_are() {
+fn layout_of_twenty_nodes_in_four_zones_matches_golden_values() {
     let node = |id: u64| {
         (
             1000 - id,
@@ -122,7 +122,7 @@ fn twenty_nodes_in_four_zones_stay_as_they_are() {
 }
 
 #[test]
-fn the_stand_ins_of_a_layout_stay_as_they_are() {
+fn preference_lists_match_golden_values() {
     let nodes = [
         (1, 1, "a"),
         (2, 1, "b"),

@@ -1,14 +1,14 @@
 //! Ideal loads: each node's share by weight, within the constraints on a partition's owners.
 //!
-//! **Each partition.** It has r owners: N different nodes, or all that have weight when they are fewer. Zones share
-//! them as evenly as their sizes allow: there is a level ℓ such that a zone holds all of its nodes if it has no more
-//! than ℓ, and otherwise ℓ or ℓ + 1. So owners lie in min(N, zones) zones, and the loss of one zone takes as few as it
-//! can.
+//! **Owners.** Each partition has r distinct owners, where r is N or the number of nodes with non-zero weight, whichever is
+//! smaller. Owners are spread over zones as evenly as zone sizes allow: for some ℓ, a zone with at most ℓ nodes contributes all
+//! of them, and any other zone contributes ℓ or ℓ + 1. So owners span min(N, zones) zones, and a zone failure loses as few as
+//! possible.
 //!
-//! **Load.** The rule above bounds what a zone can own (`least` to `most` places in each of Q partitions) and what a
-//! node can (Q). Where weight and zones disagree, zones win. The ideal load is then what *filling with water* gives:
-//! one level λ for all, a node's load being min(Q, λ · weight); a zone whose nodes would get less or more than the zone
-//! may is held at its bound and has a level of its own. (In other words: the loads with the least Σ load²/weight.)
+//! **Load.** With Q partitions, a zone holds `least` to `most` replicas of each, and a node holds at most Q in total. Zone
+//! constraints take precedence over weights. Ideal loads come from *water-filling*: a node's load is min(Q, λ · weight) for a
+//! common level λ. A zone that would leave its bounds is fixed at the bound and gets its own level. This minimizes Σ
+//! load²/weight.
 //!
 //! Shares are exact fractions. If every node takes its ideal rounded up or down, and every zone likewise, an assignment
 //! exists: give every partition the same fraction of every node, and round the flow.
@@ -19,7 +19,7 @@ use super::layout::LayoutMember;
 use super::partition::Partitions;
 use crate::base::id::NodeId;
 
-/// A fraction of places, not negative.
+/// A non-negative, fractional number of partition replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Share {
     of: u128,
@@ -27,7 +27,7 @@ pub(super) struct Share {
 }
 
 impl Share {
-    /// `of / parts`; `parts` is not 0.
+    /// Creates the fraction `of / parts`. `parts` must not be 0.
     pub(super) fn new(of: u128, parts: u128) -> Share {
         Share { of, parts }
     }
@@ -40,7 +40,7 @@ impl Share {
         self.of.div_ceil(self.parts) as u64
     }
 
-    /// Whether `load` is this share, rounded up or down.
+    /// Returns whether `load` is this share, rounded up or down.
     pub(super) fn allows(self, load: u64) -> bool {
         (self.floor()..=self.ceil()).contains(&load)
     }
@@ -49,37 +49,37 @@ impl Share {
 /// The ideal loads of a set of members.
 #[derive(Debug)]
 pub(super) struct Ideal {
-    /// r: owners of each partition.
+    /// The number of owners of each partition.
     pub(super) owners: u64,
-    /// Zones that have nodes with weight, by name.
+    /// The zones that have nodes of non-zero weight, sorted by name.
     pub(super) zones: Vec<Zone>,
 }
 
-/// What one zone should own.
+/// The ideal load of one zone.
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) name: String,
-    /// Its nodes with weight, by id.
+    /// The zone's nodes of non-zero weight, sorted by id.
     pub(super) nodes: Vec<Node>,
-    /// Owners of each partition that lie here, at least.
+    /// The minimum number of each partition's owners in this zone.
     pub(super) least: u64,
-    /// Owners of each partition that lie here, at most.
+    /// The maximum number of each partition's owners in this zone.
     pub(super) most: u64,
-    /// Places in all partitions together.
+    /// The ideal total number of partition replicas in this zone.
     pub(super) share: Share,
 }
 
-/// What one node should own.
+/// The ideal load of one node.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) weight: u32,
-    /// Partitions.
+    /// The ideal number of partitions on this node.
     pub(super) share: Share,
 }
 
 impl Ideal {
-    /// The ideal for `members`, whose ids are distinct and sorted.
+    /// Computes the ideal loads of `members`, whose ids must be distinct and sorted.
     pub(super) fn new(members: &[LayoutMember], partitions: Partitions, replicas: u8) -> Ideal {
         let mut by_zone: BTreeMap<&str, Vec<Node>> = BTreeMap::new();
         for LayoutMember { id, weight, zone } in members.iter().filter(|member| member.weight > 0) {
@@ -101,13 +101,14 @@ impl Ideal {
         ideal
     }
 
-    /// All nodes with weight, zone by zone.
+    /// Returns all nodes of non-zero weight, grouped by zone.
     pub(super) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.zones.iter().flat_map(|zone| &zone.nodes)
     }
 
-    /// Pours Q · r places over all zones at one level. While that breaks bounds, the zones on the side that breaks them
-    /// by more are held there: their level can only move further that way once the others are set right.
+    /// Distributes all partition replicas over the zones by water-filling. While zones violate their bounds, the side with the
+    /// larger total violation (under or over) is fixed at its bounds, because correcting the other side would only increase that
+    /// violation.
     fn pour(&mut self, partitions: u128) {
         let mut places = partitions * u128::from(self.owners);
         let mut free: Vec<&mut Zone> = self.zones.iter_mut().collect();
@@ -158,12 +159,12 @@ impl Zone {
         );
     }
 
-    /// By how much the share is below what the zone must own, in parts.
+    /// Returns how far the zone's share is below its minimum, in units of `1 / share.parts`.
     fn short(&self, partitions: u128) -> u128 {
         (partitions * u128::from(self.least) * self.share.parts).saturating_sub(self.share.of)
     }
 
-    /// By how much the share is above what the zone can own, in parts.
+    /// Returns how far the zone's share is above its maximum, in units of `1 / share.parts`.
     fn over(&self, partitions: u128) -> u128 {
         self.share
             .of
@@ -171,7 +172,7 @@ impl Zone {
     }
 }
 
-/// How high the water stands: λ = `places / weight`, and no node gets more than `cap`.
+/// The water-filling level: `places / weight` replicas per unit of weight, and at most `cap` per node.
 #[derive(Debug, Clone, Copy)]
 struct Level {
     places: u128,
@@ -180,7 +181,7 @@ struct Level {
 }
 
 impl Level {
-    /// The level at which `nodes` hold `places` together, of which there are at most `cap` for each.
+    /// Returns the level at which `nodes` hold `places` replicas in total, and at most `cap` each.
     fn of<'a>(nodes: impl Iterator<Item = &'a Node> + Clone, places: u128, cap: u128) -> Level {
         let mut level = Level {
             places,
@@ -213,7 +214,7 @@ impl Level {
         }
     }
 
-    /// Whether a node of this weight has all it can have. At first, when no weight has been counted, none has.
+    /// Returns whether a node of this weight reaches `cap`. Always false for the initial level, whose weight is 0.
     fn fills(self, weight: u32) -> bool {
         self.weight > 0 && u128::from(weight) * self.places >= self.cap * self.weight
     }
@@ -226,7 +227,7 @@ impl Level {
     }
 }
 
-/// The largest level that zones of these sizes reach when `owners` are dealt to them evenly.
+/// Returns the largest per-zone owner count ℓ for which Σ min(zone size, ℓ) does not exceed `owners`.
 fn even_level(sizes: &[u64], owners: u64) -> u64 {
     let dealt = |level: u64| sizes.iter().map(|&size| size.min(level)).sum::<u64>();
     (1..=owners)
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn load_is_by_weight_where_nothing_is_in_the_way() {
+    fn unconstrained_load_is_proportional_to_weight() {
         assert_eq!(
             loads(&ideal(&[(1, 0), (2, 0), (4, 0), (4, 0), (5, 0)], 16, 3)),
             [3.0, 6.0, 12.0, 12.0, 15.0]
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_owns_its_least_and_no_more_than_its_most_whatever_its_weight() {
+    fn zone_load_stays_within_its_bounds_regardless_of_weight() {
         assert_eq!(
             loads(&ideal(&[(1, 0), (9, 1), (9, 1), (18, 1)], 16, 2)),
             [16.0, 4.0, 4.0, 8.0]
@@ -314,15 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn without_weight_there_is_nothing_to_share() {
+    fn partitions_have_no_owners_if_all_weights_are_zero() {
         let ideal = ideal(&[(0, 0), (0, 1)], 16, 3);
         assert_eq!((ideal.owners, ideal.zones.len()), (0, 0));
     }
 
     proptest! {
-        /// No place could go from a node to one that has less for its weight: so Σ load²/weight is the least there is.
+        /// No replica can move to a node with a lower load per weight, so Σ load²/weight is minimal.
         #[test]
-        fn the_ideal_is_complete_within_bounds_and_nothing_could_be_fairer(
+        fn ideal_loads_cover_all_replicas_respect_zone_bounds_and_are_optimal(
             nodes in prop::collection::vec((0u32..11, 0usize..5), 1..20), replicas in 1u8..6,
         ) {
             const NEAR: f64 = 1e-6;

@@ -1,10 +1,10 @@
-//! A layout: which nodes own each partition, in order. An immutable value with a version, its parent's hash and its
-//! own, so that two layouts of one version are told apart wherever they meet (Garage's manual warns of clusters that
-//! became inconsistent that way).
+//! A layout lists the owners of each partition in order. It is immutable, and has a version, its parent's hash and its own hash.
+//! The hash distinguishes different layouts with the same version, which Garage's manual names as a cause of inconsistent
+//! clusters.
 //!
-//! Layouts are made by the planner ([`super::plan()`]) or read from disk and peers; there is no other door. What is
-//! read is held to the *form* (known, distinct, weighted owners; one encoding per layout); [`Layout::check`] asks in
-//! addition whether load and zones are as this program would have them, which a newer planner may see differently.
+//! Layouts come only from the planner ([`super::plan()`]) or from decoding. Decoding validates the structure: owners are distinct
+//! members of non-zero weight, and the encoding is canonical. [`Layout::check`] also validates the load and zone balance, which a
+//! newer planner may define differently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,26 +17,25 @@ use super::replicas::Replicas;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition, Region};
 
-/// The most owners a partition can be asked to have. Dynamo's users had 3; beyond 5 nobody gains.
+/// The maximum replication factor. Dynamo typically used 3, and more than 5 brings no benefit.
 pub const MAX_REPLICAS: u8 = 16;
 
-/// The most members a layout may have: what keeps the preference lists of the finest cut in 131 MB. Dynamo's largest
-/// rings had a few hundred.
+/// The maximum number of members. It keeps the preference lists of 16,384 partitions within 131 MB. Dynamo's largest rings had a
+/// few hundred nodes.
 pub const MAX_MEMBERS: usize = 1000;
 
 /// First byte of an encoded layout.
 const FORMAT: u8 = 1;
-/// First byte of a layout in which some databases have their own N.
+/// First byte of an encoded layout with per-database replication factors.
 const WITH_OWN: u8 = 2;
 
-/// A member as a layout sees it. Members of weight 0 own nothing: they take requests and pass them on.
+/// A node's placement attributes. A member of weight 0 owns no data and only forwards requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LayoutMember {
-    /// Which node.
     pub id: NodeId,
-    /// Its part of the data, relative to the others'.
+    /// The node's share of the data, relative to other members.
     pub weight: u32,
-    /// What it may fail together with: a rack, a room, a data centre.
+    /// The node's failure domain, such as a rack or a data centre.
     pub zone: String,
 }
 
@@ -49,25 +48,24 @@ pub struct Layout {
     pub(super) replicas: Replicas,
     pub(super) members: Vec<LayoutMember>,
     pub(super) owners: Vec<Vec<NodeId>>,
-    /// Of what is in force while N changes: N as it is to be, and the partitions of which it is so by now.
+    /// While the replication factor changes: its new values, and the partitions that already use them.
     pub(super) turning: Option<(Replicas, BTreeSet<Partition>)>,
 }
 
-/// What a node has in a layout.
+/// A node's partition counts in a layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeShare {
-    /// Partitions it is an owner of.
+    /// The number of partitions that the node owns.
     pub owned: u64,
-    /// Partitions it is the first owner of: those it coordinates while all are well.
+    /// The number of partitions whose first owner is this node. It coordinates them while all nodes are healthy.
     pub coordinated: u64,
 }
 
-/// A partition that gets a new owner, or one of its regions.
+/// The assignment of a partition, or one database's part of it, to a new owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Move {
-    /// What moves.
     pub partition: Partition,
-    /// Of which database; none: of all that have no N of their own, before or after.
+    /// The database that moves, or `None` for all databases that use the default replication factor in both layouts.
     pub db: Option<Db>,
     /// The owner that is replaced; none when the list of owners grows.
     pub from: Option<NodeId>,
@@ -76,32 +74,30 @@ pub struct Move {
 }
 
 impl Layout {
-    /// 1 for a cluster's first layout, then one more each.
+    /// Returns the version, which starts at 1 and increases with each layout.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The hash of the layout this one was planned from; 0 for the first.
+    /// Returns the hash of the layout this one was planned from; 0 for the first.
     pub fn parent(&self) -> u128 {
         self.parent
     }
 
-    /// How many partitions there are.
     pub fn partitions(&self) -> Partitions {
         self.partitions
     }
 
-    /// N: owners of each region as asked for. There are fewer while fewer nodes have weight.
+    /// Returns the configured replication factors. There are fewer owners if too few nodes have non-zero weight.
     pub fn replicas(&self) -> &Replicas {
         &self.replicas
     }
 
-    /// All members, by id.
+    /// Returns all members, sorted by id.
     pub fn members(&self) -> &[LayoutMember] {
         &self.members
     }
 
-    /// The member with this id.
     pub fn member(&self, id: NodeId) -> Option<&LayoutMember> {
         let at = self
             .members
@@ -110,15 +106,15 @@ impl Layout {
         self.members.get(at)
     }
 
-    /// The owners of `partition`, coordinator first; empty if there is no such partition. A prefix of the list is as
-    /// good a list for a smaller N: it spans as many zones as it can, and every position is spread evenly over nodes.
+    /// Returns the owners of `partition`, coordinator first, or an empty list for an invalid partition. Any prefix is a valid
+    /// list for a smaller N: it spans as many zones as possible, and each position is balanced across nodes.
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
         self.owners
             .get(usize::from(partition.0))
             .map_or(&[], Vec::as_slice)
     }
 
-    /// The owners of a region: as many of its partition's, from the first on, as its database's N.
+    /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
         let owners = self.owners(region.partition);
         let turned = self.has_turned(region.partition);
@@ -132,14 +128,14 @@ impl Layout {
             .unwrap_or(owners)
     }
 
-    /// Whether N of the next layout holds for a partition although this one still gives way to it.
+    /// Returns whether `partition` already uses the next layout's replication factors during a transition.
     pub(super) fn has_turned(&self, partition: Partition) -> bool {
         self.turning
             .as_ref()
             .is_some_and(|(_, turned)| turned.contains(&partition))
     }
 
-    /// What `node` has.
+    /// Counts the partitions that `node` owns and coordinates.
     pub fn share(&self, node: NodeId) -> NodeShare {
         let count = |holds: &dyn Fn(&Vec<NodeId>) -> bool| {
             self.owners.iter().filter(|owners| holds(owners)).count() as u64
@@ -150,8 +146,7 @@ impl Layout {
         }
     }
 
-    /// Databases whose owners may differ from those of others, here or in `other`: each that has an N of its own, and none
-    /// for all the rest together.
+    /// Returns each database that overrides the replication factor in either layout, preceded by `None` for all other databases.
     pub fn kinds(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
         let own: BTreeSet<Db> = self
             .replicas
@@ -163,7 +158,7 @@ impl Layout {
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
-    /// Of how many partitions `node` owns the region of these databases: see [`Layout::kinds`].
+    /// Counts the partitions in which `node` owns the data of `db`. For `None`, see [`Layout::kinds`].
     pub fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
         self.partitions
             .iter()
@@ -171,7 +166,7 @@ impl Layout {
             .count() as u64
     }
 
-    /// Partitions of which `next` gives a region to other nodes, in whatever order.
+    /// Returns the partitions in which some database has a different set of owners in `next`.
     pub fn changes_to<'a>(&'a self, next: &'a Layout) -> impl Iterator<Item = Partition> + 'a {
         let same = |(one, other): (&[NodeId], &[NodeId])| {
             one.len() == other.len() && one.iter().all(|owner| other.contains(owner))
@@ -185,8 +180,8 @@ impl Layout {
             .filter(move |at| kinds.iter().any(|db| differs(db, *at)))
     }
 
-    /// What is in force while this layout gives way to `next`: the partitions in `kept` still have their owners of here,
-    /// all others have those of `next`. Members are those of both.
+    /// Returns the layout in effect during the transition to `next`. Partitions in `kept` retain their current owners, and the
+    /// rest use those of `next`. It has the members of both layouts.
     pub fn between(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
         let members = self
             .members
@@ -214,15 +209,15 @@ impl Layout {
         }
     }
 
-    /// What has to move for this layout to become `next`: one move per place that a node gains. Which owner it replaces
-    /// says whose place is taken, not where data comes from: any old owner can send it.
+    /// Returns one move for each replica that a node gains in `next`. `from` is the replaced owner and not the data source: any
+    /// old owner can send the data.
     pub fn moves(&self, next: &Layout) -> Vec<Move> {
         self.kinds(next)
             .flat_map(|db| self.moves_of(db, next))
             .collect()
     }
 
-    /// The nodes that gain a region of `partition` in `next`.
+    /// Returns the nodes that gain a region of `partition` in `next`.
     pub fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.kinds(next)
             .flat_map(|db| self.moves_in(of(db, partition), next).collect::<Vec<_>>())
@@ -230,10 +225,9 @@ impl Layout {
             .collect()
     }
 
-    /// How many moves any layout must take from `previous` to these members, whatever planner made it, if every node
-    /// shall have its ideal load rounded up or down: a bound from below, by counting places alone. Zones may ask for
-    /// more. Databases whose N is not the largest have the beginnings of lists that are even as a whole, so for them it is
-    /// no more than what moves.
+    /// Returns a lower bound on the moves from `previous` to any layout that gives these members their ideal loads, rounded. It
+    /// uses replica counts only, so zone constraints may require more. A database with a smaller N uses only a prefix of the
+    /// balanced owner lists, so its bound is capped at the actual moves.
     pub fn least_moves(&self, previous: &Layout) -> u64 {
         let least = |db: Option<Db>| {
             let replicas = self.replicas.of(db.unwrap_or(Db::OWN));
@@ -262,12 +256,12 @@ impl Layout {
         gained.max(places.saturating_sub(kept))
     }
 
-    /// Names the content: xxh3 of the encoding. Equal hashes, equal layouts.
+    /// Returns the xxh3 hash of the encoding, which identifies the layout.
     pub fn hash(&self) -> u128 {
         xxh3_128(&self.encode())
     }
 
-    /// The one encoding of this layout.
+    /// Returns the canonical encoding.
     pub fn encode(&self) -> Vec<u8> {
         let has_own = !self.replicas.own().is_empty();
         let mut out = vec![if has_own { WITH_OWN } else { FORMAT }];
@@ -287,7 +281,7 @@ impl Layout {
         for owners in &self.owners {
             put_varint(&mut out, owners.len() as u64);
             for owner in owners {
-                // An owner is a member: the planner takes it from there, and `decode` refuses others.
+                // Every owner is a member: the planner picks only members, and `decode` rejects other owners.
                 let index = self.members.partition_point(|member| member.id < *owner);
                 put_varint(&mut out, index as u64);
             }
@@ -295,7 +289,7 @@ impl Layout {
         out
     }
 
-    /// Reads an encoded layout. Refuses another format, what breaks the form (see the module), and any second encoding.
+    /// Decodes a layout. Rejects an unknown format, an invalid structure and a non-canonical encoding.
     pub fn decode(bytes: &Bytes) -> Decoded<Layout> {
         let mut reader = Reader::new(bytes.clone());
         let format = reader.u8()?;
@@ -336,14 +330,14 @@ impl Layout {
         }
     }
 
-    /// Whether this layout is all that the planner promises; if not, the first thing that is wrong.
+    /// Checks the planner's guarantees, and returns the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.check_form()?;
         self.check_zones()?;
         self.check_load()
     }
 
-    /// What would be ideal for the members of this layout.
+    /// Computes the ideal loads of this layout's members.
     pub(super) fn ideal(&self) -> Ideal {
         Ideal::new(&self.members, self.partitions, self.replicas.most())
     }
@@ -361,7 +355,7 @@ impl Layout {
         next.partitions.iter().flat_map(of_partition).collect()
     }
 
-    /// Which node replaces which in a region.
+    /// Returns the `(replaced owner, new owner)` pairs of a region.
     fn moves_in(
         &self,
         region: Region,
@@ -374,7 +368,7 @@ impl Layout {
         gained.map(move |&to| (replaced.next(), to))
     }
 
-    /// The invariants without which a layout means nothing.
+    /// Checks the structural invariants of the layout.
     fn check_form(&self) -> Result<(), String> {
         ensure(self.version > 0, || "version 0".into())?;
         ensure(self.replicas.is_within(MAX_REPLICAS), || {
@@ -415,7 +409,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Owners lie in zones as evenly as these allow, and so does every prefix of the list.
+    /// Checks that each owner list, and each prefix of it, is spread over zones as evenly as possible.
     fn check_zones(&self) -> Result<(), String> {
         let ideal = self.ideal();
         let zone_of: BTreeMap<NodeId, usize> = ideal
@@ -456,7 +450,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Every node owns its ideal, rounded up or down, and coordinates its even part of that.
+    /// Checks that every node owns its ideal load, rounded, and coordinates a proportional share of it.
     fn check_load(&self) -> Result<(), String> {
         let ideal = self.ideal();
         for node in ideal.nodes() {
@@ -465,7 +459,8 @@ impl Layout {
                 format!("{} owns {owned} partitions, not {:?}", node.id, node.share)
             })?;
             let even = Share::new(owned.into(), ideal.owners.into());
-            // Where the order says which databases a node owns, keeping it comes first.
+            // With per-database replication factors, reordering owners moves data, so a stable order takes precedence over
+            // balance.
             let fair = even.allows(coordinated) || !self.replicas.own().is_empty();
             ensure(fair, || {
                 format!("{} coordinates {coordinated} of {owned}", node.id)
@@ -475,9 +470,10 @@ impl Layout {
     }
 }
 
-/// The region of a partition that stands for all of these databases: see [`Layout::kinds`].
+/// Returns the region of `db` in `partition`. `None` selects a database with the default replication factor: see
+/// [`Layout::kinds`].
 fn of(db: Option<Db>, partition: Partition) -> Region {
-    // The cluster's own database never has an N of its own.
+    // The internal database always uses the default replication factor.
     Region {
         db: db.unwrap_or(Db::OWN),
         partition,

@@ -1,5 +1,5 @@
-//! The ring: where a key lives. Pure values: no I/O, no clock, no chance; the same input gives the same ring on every
-//! node and in every version, which is why golden vectors pin it.
+//! The hash ring, which maps keys to nodes. The module is pure: no I/O, clock or randomness. The same input must give the same
+//! ring on every node and in every version, and golden vectors test that.
 //!
 //! Read in this order: a key has a [`Slot`] and a [`Token`] ([`slot`]); a run of slots is a
 //! partition ([`partition`]); a [`Layout`] says which nodes own each partition ([`layout`]), and
@@ -8,8 +8,7 @@
 //! ready for requests, with the preference list of each partition ([`preference`]); and
 //! [`replacements`] picks new owners when the old ones are gone for good.
 //!
-//! Deliberately absent: which nodes are alive (callers pass a closure), how far a change of layout
-//! has come (cluster), and how data moves (replication).
+//! Liveness is supplied by callers. `cluster` tracks the progress of layout changes, and `replication` moves the data.
 
 mod flow;
 mod ideal;

@@ -1,5 +1,5 @@
-//! Partitions: the slots cut into Q equal runs, once, when the cluster is made (the paper's strategy 3, §6.2). Because
-//! the cut never moves, Merkle trees and clocks survive every change of layout.
+//! Partitions divide the hash slots into Q equal ranges when the cluster is created (strategy 3 in §6.2 of the Dynamo paper). The
+//! boundaries never move, so Merkle trees and clocks survive layout changes.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -11,40 +11,35 @@ use crate::base::id::Partition;
 pub struct Partitions(u16);
 
 impl Partitions {
-    /// One that everything lies in.
     pub const ONE: Partitions = Partitions(1);
 
-    /// `count` partitions; none if that is not a power of two up to 16384.
+    /// Returns `None` unless `count` is a power of two up to 16384.
     pub fn new(count: u16) -> Option<Partitions> {
         (count.is_power_of_two() && count <= SLOTS).then_some(Partitions(count))
     }
 
-    /// How many there are.
     pub fn count(self) -> u16 {
         self.0
     }
 
-    /// All of them, in ring order.
+    /// Iterates over all partitions in ring order.
     pub fn iter(self) -> impl DoubleEndedIterator<Item = Partition> + Clone {
         (0..self.0).map(Partition)
     }
 
-    /// Which partition `slot` lies in.
     pub fn of_slot(self, slot: Slot) -> Partition {
         Partition(slot.number() >> self.slot_bits())
     }
 
-    /// Which partition `token` lies in.
     pub fn of_token(self, token: Token) -> Partition {
         self.of_slot(token.slot())
     }
 
-    /// Which partition `key` lies in.
     pub fn of_key(self, key: &[u8]) -> Partition {
         self.of_slot(Slot::of(key))
     }
 
-    /// The slots of `partition`; empty if there is no such partition.
+    /// Returns the slots of `partition`; empty if there is no such partition.
     pub fn slots(self, partition: Partition) -> Range<u16> {
         if partition.0 >= self.0 {
             return SLOTS..SLOTS;
@@ -53,7 +48,7 @@ impl Partitions {
         first..first + (1 << self.slot_bits())
     }
 
-    /// The tokens of `partition`, both ends included; none if there is no such partition.
+    /// Returns the tokens of `partition`, both ends included; none if there is no such partition.
     pub fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
         let slots = self.slots(partition);
         let (first, last) = (Slot::new(slots.start)?, Slot::new(slots.end - 1)?);
@@ -82,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_powers_of_two_up_to_the_slots_are_counts() {
+    fn partition_count_must_be_a_power_of_two_up_to_16384() {
         let accepted: Vec<u16> = (0..=u16::MAX)
             .filter(|&count| Partitions::new(count).is_some())
             .collect();
@@ -108,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_of_partitions_adjoin_and_cover_everything() {
+    fn partition_token_ranges_are_contiguous_and_cover_the_ring() {
         for partitions in all_counts() {
             let ranges: Vec<_> = partitions
                 .iter()

@@ -1,20 +1,20 @@
-//! The planner: from members, N and the last layout to the next. A pure function; every node computes the same.
+//! The planner computes the next layout from the members, the replication factor and the previous layout. It is deterministic, so
+//! all nodes compute the same result.
 //!
-//! What it promises, in order of precedence:
-//! 1. A partition's owners are r different nodes: N, or all that have weight when they are fewer.
-//! 2. They lie in min(N, zones) zones, as evenly as zones allow.
-//! 3. Every node owns its ideal load (by weight, under 1 and 2: see `ideal`) rounded up or down; so does every zone.
-//! 4. What moves is the **least possible** under 1 to 3: no factor, the optimum.
-//! 5. Every position in the lists is as even as the owners themselves: a node coordinates its load / r, rounded up or
-//!    down. When it fails, its co-owners follow in proportion to what they share with it. A list goes through all zones
-//!    before it comes back to one, so the first two owners are in two zones.
-//!    Where databases have an N of their own, keeping places comes before that as long as only N changes.
-//! 6. Which nodes share partitions is spread by hash, so that many nodes help to rebuild a lost one.
+//! Its guarantees, in order of precedence:
+//! 1. A partition has r distinct owners: N, or all nodes of non-zero weight if there are fewer.
+//! 2. The owners span min(N, zones) zones, as evenly as the zones allow.
+//! 3. Every node and every zone owns its ideal load, rounded up or down (by weight, subject to 1 and 2: see `ideal`).
+//! 4. The number of moves is the exact **minimum** subject to 1 to 3.
+//! 5. Every position in the owner lists is balanced: a node coordinates its load / r, rounded. When it fails, its co-owners take
+//!    over in proportion to the partitions that they share with it. A list uses all zones before it repeats one. With
+//!    per-database replication factors, a change of N alone keeps existing positions instead.
+//! 6. Co-owners are spread by hash, so that many nodes help to rebuild a lost node.
 //!
-//! # How
+//! # Algorithm
 //!
-//! **Choosing** owners is one flow problem. A partition is a source of r places; a place goes into a zone, then to a
-//! node of that zone (once: its pipe has room for one), then down the drain:
+//! **Choosing** owners is one min-cost flow problem. Each partition supplies r replicas. A replica flows to a zone, then over an
+//! edge of capacity 1 to a node in that zone, then to the sink:
 //!
 //! ```text
 //!            ┌─ least ──────────────────┐
@@ -23,17 +23,16 @@
 //!                                                                              └─1─► spill ─►
 //! ```
 //!
-//! Keeping an owner costs 0, a new one costs 1; the cheapest full flow is the layout with the fewest moves. *Full* is
-//! what makes it obey: source and sink side both have room for exactly Q · r places, so every pipe at either end runs
-//! full. Hence each zone gets its least in each partition, and each node its ideal rounded down. One place more has to
-//! share the zone's own remainder with its neighbours, and that of the zone what is left of all: so both stay within
-//! one, and *which* nodes are rounded up is the flow's choice too. That a full flow exists is shown in `ideal`.
+//! Keeping an owner costs 0 and adding one costs 1, so the cheapest maximum flow has the fewest moves. Source and sink both have
+//! a capacity of exactly Q · r, so all their edges are saturated. Each zone therefore gets its minimum in each partition, and
+//! each node gets its ideal load rounded down. An extra replica must pass through its zone's remainder and then the global
+//! remainder, so nodes and zones stay within one of their ideal. The flow also chooses which nodes are rounded up. `ideal` shows
+//! that such a flow exists.
 //!
-//! **Ordering** the chosen owners is the same problem again, once for each position: a partition is a source of 1; it
-//! may go to any of its owners not listed yet whose zone has been used least; a node takes what it would get if each
-//! partition dealt itself evenly among those. The drain has a finer first stage: pairs (owner at the position before,
-//! this node), which is what spreads the load of a failed node. Keeping a position costs 0, so that coordination moves
-//! little as well.
+//! **Ordering** the owners solves the same problem once per list position. Each partition supplies one unit, which may flow to
+//! any unlisted owner in a least-used zone. A node's target is its total if every partition were split evenly among its
+//! candidates. The sink side also balances each (previous owner, node) pair, which spreads the load of a failed node. Keeping a
+//! position costs 0, so few coordinators change.
 
 use std::collections::BTreeMap;
 
@@ -49,9 +48,9 @@ use crate::base::id::{NodeId, Partition};
 /// Owners of each partition, in ring order.
 type Owners = Vec<Vec<NodeId>>;
 
-/// The layout that follows `previous` for these members, in whatever order they are given (of two with one id, the one
-/// of less weight counts). `replicas` is held to 1..=[`MAX_REPLICAS`]. Q is fixed when a cluster is made: of a previous
-/// layout with another number of partitions only version and hash are followed.
+/// Plans the layout that follows `previous`. The order of `members` does not matter; for duplicate ids the lower weight is used.
+/// `replicas` is clamped to 1..=[`MAX_REPLICAS`]. The partition count is fixed per cluster: if `previous` has a different one,
+/// only its version and hash are used.
 pub fn plan(
     members: &[LayoutMember],
     partitions: Partitions,
@@ -65,8 +64,8 @@ pub fn plan(
     let ideal = Ideal::new(&members, partitions, replicas.most());
     let before = Before(previous.filter(|layout| layout.partitions() == partitions));
     let chosen = choose(&ideal, partitions, before);
-    // Where databases have an N of their own the order says which node owns which region. If only N
-    // changes, it stays as far as it was: so nothing moves of a database whose N stays.
+    // With per-database replication factors, the order of owners determines data placement. If only N changes, keep the order so
+    // that other databases do not move.
     let stays =
         !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
     let owners = order(&ideal, partitions, chosen, before, stays);
@@ -81,7 +80,7 @@ pub fn plan(
     }
 }
 
-/// Which nodes own each partition, in no order.
+/// Chooses the owners of each partition, without ordering them.
 fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
     let mut dealer = Dealer::new();
     let drains = drains_by_weight(&mut dealer, ideal, partitions);
@@ -113,7 +112,8 @@ fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
     dealer.deal(partitions)
 }
 
-/// The sink side of [`choose`]: what nodes and zones take. Returns the nodes' vertices as [`Ideal`] has them.
+/// Builds the sink side of the network for [`choose`], which limits node and zone loads. Returns the node vertices in the order
+/// of [`Ideal`].
 fn drains_by_weight(
     dealer: &mut Dealer,
     ideal: &Ideal,
@@ -129,8 +129,7 @@ fn drains_by_weight(
     dealer.drains(places, shares.collect())
 }
 
-/// Puts the owners of each partition in order, position by position; if it `stays`, a node that had
-/// a position keeps it.
+/// Orders each partition's owners, one position at a time. If `stays` is set, nodes keep their previous positions.
 fn order(
     ideal: &Ideal,
     partitions: Partitions,
@@ -169,7 +168,7 @@ fn order(
     ordered
 }
 
-/// Those of `left` in the zones that `list` has used least.
+/// Returns the nodes in `left` whose zones appear least often in `list`.
 fn freshest(list: &[NodeId], left: &[NodeId], zone_of: &BTreeMap<NodeId, usize>) -> Vec<NodeId> {
     let used = |node: &NodeId| {
         list.iter()
@@ -222,10 +221,11 @@ fn deal_position(
     dealer.deal(partitions)
 }
 
-/// One partition, in parts: divisible by every number of owners up to [`MAX_REPLICAS`].
+/// The denominator for fractions of a partition. It is divisible by every owner count up to [`MAX_REPLICAS`].
 const WHOLE: u128 = 720_720;
 
-/// The sink side of [`deal_position`]: what nodes take, and of that from each predecessor.
+/// Builds the sink side of the network for [`deal_position`], which limits the load of each node and of each (node, preceding
+/// owner) pair.
 fn drains_by_pair(
     dealer: &mut Dealer,
     partitions: Partitions,
@@ -245,21 +245,20 @@ fn drains_by_pair(
     names.zip(drains.into_iter().flatten()).collect()
 }
 
-/// Partitions ordered by a hash that differs for each version: a partition that comes first keeps
-/// its owners, and in ring order the same runs of partitions would change hands together, time
-/// after time, until a few nodes share most of what they have.
+/// Shuffles the partitions by a hash of the layout version. Earlier partitions tend to keep their owners. In ring order, the same
+/// ranges would move together every time, until a few nodes shared most of their partitions.
 fn shuffled(partitions: Partitions, version: u64) -> Vec<Partition> {
     sorted(partitions.iter(), |partition| {
         xxh3_64_with_seed(&partition.0.to_be_bytes(), version)
     })
 }
 
-/// What `partition` tries zones by: a hash, lower for those that shall own more.
+/// Returns the sort key by which `partition` tries zones: a hash, scaled down for zones that should own more.
 fn zone_affinity(partition: Partition, zone: &Zone) -> u64 {
     affinity(partition, zone.name.as_bytes(), zone.share)
 }
 
-/// The order in which `partition` tries nodes: a hash, lower for nodes that should own more.
+/// Returns the sort key by which `partition` tries nodes: a hash, scaled down for nodes that should own more.
 fn node_affinity(partition: Partition, node: NodeId, share: Share) -> u64 {
     affinity(partition, &node.0.to_be_bytes(), share)
 }
@@ -274,7 +273,7 @@ fn sorted<T>(items: impl Iterator<Item = T>, key: impl Fn(&T) -> u64) -> Vec<T> 
     items
 }
 
-/// The layout that was, if there was one.
+/// The previous layout, if any.
 #[derive(Clone, Copy)]
 struct Before<'a>(Option<&'a Layout>);
 
@@ -283,8 +282,8 @@ impl Before<'_> {
         self.0.map_or(0, Layout::version)
     }
 
-    /// Whether `node` was an owner that is worth keeping, of which there are to be `count`: where
-    /// some databases had more than others, the first nodes in the list have more of the data.
+    /// Returns whether `node` was an owner of `partition`. With per-database replication factors only the first `count` owners
+    /// qualify, because they hold the most data.
     fn owned(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
         let alike = self
@@ -307,7 +306,7 @@ impl Before<'_> {
     }
 }
 
-/// A network that deals partitions to nodes, from a source to drains.
+/// A flow network that assigns partitions to nodes.
 struct Dealer {
     net: Network,
     source: Vertex,
@@ -331,19 +330,20 @@ impl Dealer {
         self.net.vertex()
     }
 
-    /// Gives `at` that many places to pass on.
+    /// Adds an edge of capacity `places` from the source to `at`.
     fn supply(&mut self, at: Vertex, places: u64) {
         self.net.pipe(self.source, at, places, 0);
     }
 
-    /// Lets `partition`, whose places come from `at`, go to `node` once: for nothing if that is how it was.
+    /// Adds a unit edge that can assign `partition` to `node`. It costs 0 if the assignment is `kept` from the previous layout,
+    /// and otherwise 1.
     fn offer(&mut self, partition: Partition, at: Vertex, node: NodeId, drain: Vertex, kept: bool) {
         let pipe = self.net.pipe(at, drain, 1, u32::from(!kept));
         self.offers.push((partition, node, pipe));
     }
 
-    /// Lays the sink side for groups of shares, which add up to `places`: every share and every group takes what it is
-    /// due, rounded up or down. Returns a vertex for each share.
+    /// Builds the sink side for groups of target loads that sum to `places`. Each load and each group receives its target,
+    /// rounded up or down. Returns one vertex per load.
     fn drains(&mut self, places: u64, groups: Vec<(Share, Vec<Share>)>) -> Vec<Vec<Vertex>> {
         let spill = self.vertex();
         let mut due = 0;
@@ -370,14 +370,14 @@ impl Dealer {
         at
     }
 
-    /// `at` must take `share` rounded down, of which `taken` is taken elsewhere, and may pass on one more.
+    /// Connects `at` to the sink with capacity `floor(share) - taken`, and to `remainder` with the capacity needed to round up.
     fn rounded(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
         self.net.pipe(at, self.sink, share.floor() - taken, 0);
         self.net
             .pipe(at, remainder, share.ceil() - share.floor(), 0);
     }
 
-    /// Deals as cheaply as possible; returns each partition's owners.
+    /// Solves the min-cost flow, and returns each partition's owners.
     fn deal(mut self, partitions: Partitions) -> Owners {
         self.net.fill(self.source, self.sink);
         let mut owners = vec![Vec::new(); partitions.count().into()];

@@ -1,9 +1,8 @@
-//! Preference lists: for each partition its owners in order, then every other member in the order in which they stand
-//! in for owners that are away (paper §4.6). All lists are made once for a layout, because each request looks at one.
+//! A partition's preference list has its owners, then all other members in the order in which they stand in for unreachable
+//! owners (Dynamo paper, §4.6). The lists are precomputed per layout, because every request uses one.
 //!
-//! Stand-ins come as a walk along the ring meets them, a member of the zone least used so far going first; so an
-//! owner's place is taken in another failure domain if there is one left. Members that own nothing come last: they keep
-//! the store writeable when nobody else is there.
+//! Stand-ins are in ring order, with members of the least-used zone first, so that a stand-in is in another failure domain if
+//! possible. Members of weight 0 come last, and keep the store writable when no other node is reachable.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,32 +10,32 @@ use super::layout::Layout;
 use super::partition::Partitions;
 use crate::base::id::{Db, NodeId, Partition, Region};
 
-/// What a member is to a region, or to a partition.
+/// A member's role for a region or partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberRole {
-    /// One of its N nodes.
+    /// One of the N nodes that store the data.
     Owner,
-    /// Takes writes for an owner that is away.
+    /// Accepts writes in place of an unreachable owner.
     StandIn,
 }
 
-/// A layout made ready for requests. Immutable: share it, and replace it as a whole.
+/// An immutable layout with precomputed preference lists for routing requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
     layout: Layout,
     hash: u128,
-    /// One list of all members after the other, in the order of partitions.
+    /// The preference lists of all partitions, concatenated. Each list has all members.
     lists: Vec<NodeId>,
-    /// N by database; while N changes, once more as it is to be.
+    /// The replication factors by database number: the current ones and, during a change, the next ones.
     replicas: [Vec<u8>; 2],
-    /// By partition: whether N is as it is to be. Empty unless N changes.
+    /// For each partition, whether it already uses the next replication factors. Empty unless they are changing.
     turned: Vec<bool>,
-    /// Databases with an N of their own, now or as it is to be.
+    /// The databases that override the replication factor in the current or the next layout.
     dbs_with_own_n: Vec<Db>,
 }
 
 impl Ring {
-    /// Works out the preference lists of `layout`: one entry per partition and member.
+    /// Computes the preference lists of `layout`, with one entry per partition and member.
     pub fn new(layout: Layout) -> Ring {
         let next = layout
             .turning
@@ -66,34 +65,32 @@ impl Ring {
         }
     }
 
-    /// The layout this was made from.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The layout's hash, worked out once.
+    /// Returns the cached hash of the layout.
     pub fn hash(&self) -> u128 {
         self.hash
     }
 
-    /// How many partitions there are.
     pub fn partitions(&self) -> Partitions {
         self.layout.partitions()
     }
 
-    /// Where `key` lives.
     pub fn partition_of(&self, key: &[u8]) -> Partition {
         self.partitions().of_key(key)
     }
 
-    /// All members in order of preference for `partition`: its owners first. Empty if there is no such partition.
+    /// Returns all members in order of preference for `partition`: its owners first. Empty if there is no such partition.
     pub fn preference(&self, partition: Partition) -> &[NodeId] {
         let members = self.layout.members().len();
         let start = usize::from(partition.0) * members;
         self.lists.get(start..start + members).unwrap_or(&[])
     }
 
-    /// N of a region; with `other` as it is on the other side of a change.
+    /// Returns a region's replication factor. With `other`, uses whichever of the old and new layouts is not in effect for the
+    /// partition.
     fn replicas(&self, region: Region, other: bool) -> usize {
         let turned = self
             .turned
@@ -108,29 +105,29 @@ impl Ring {
             .into()
     }
 
-    /// Databases that have an N of their own, or have had one until now: all others have the same owners.
+    /// Returns the databases that override the replication factor in the current or the next layout. All other databases have the
+    /// same owners.
     pub fn dbs_with_own_n(&self) -> &[Db] {
         &self.dbs_with_own_n
     }
 
-    /// How many owners a region has.
     pub fn owner_count(&self, region: Region) -> usize {
         self.replicas(region, false)
             .min(self.owners(region.partition).len())
     }
 
-    /// Every node that owns a region of `partition`, coordinator first.
+    /// Returns every node that owns a region of `partition`, coordinator first.
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
         self.layout.owners(partition)
     }
 
-    /// The owners of a region: as many of its partition's as its database's N.
+    /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
         self.first_of(region, self.owners(region.partition), false)
     }
 
-    /// Of the nodes that own its partition on the other side of a change, the ones that own a
-    /// region there.
+    /// During a layout change, returns a region's owners in the layout that is not in effect for it. `others` are its partition's
+    /// owners in that layout.
     pub fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }
@@ -139,22 +136,21 @@ impl Ring {
         owners.get(..self.replicas(region, other)).unwrap_or(owners)
     }
 
-    /// The stand-ins of a region, in order. A node that owns other regions of its partition comes
-    /// first.
+    /// Returns the stand-ins of a region, in order. A node that owns other regions of its partition comes first.
     pub fn stand_ins_of(&self, region: Region) -> &[NodeId] {
         self.preference(region.partition)
             .get(self.owner_count(region)..)
             .unwrap_or(&[])
     }
 
-    /// The members that own nothing of `partition`, in the order in which they stand in.
+    /// Returns the non-owners of `partition`, in the order in which they stand in for owners.
     pub fn stand_ins(&self, partition: Partition) -> &[NodeId] {
         self.preference(partition)
             .get(self.owners(partition).len()..)
             .unwrap_or(&[])
     }
 
-    /// The preference list of a region, with what each member is to it.
+    /// Returns a region's preference list with each member's role.
     pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
         let owners = self.owner_count(region);
         let role = move |at| {
@@ -170,15 +166,14 @@ impl Ring {
             .map(move |(at, node)| (*node, role(at)))
     }
 
-    /// What `node` is to a region; none for a stranger.
+    /// Returns the role of `node` for a region, or `None` if it is not a member.
     pub fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
         self.roles(region)
             .find(|(other, _)| *other == node)
             .map(|(_, role)| role)
     }
 
-    /// The coordinator of `partition` according to `is_live`: the first live owner, or else the
-    /// first live stand-in.
+    /// Returns the coordinator of `partition` according to `is_live`: the first live owner, or else the first live stand-in.
     pub fn first_live(
         &self,
         partition: Partition,
@@ -195,10 +190,10 @@ impl Ring {
     }
 }
 
-/// The preference lists of all partitions, one after the other.
+/// Returns the preference lists of all partitions, concatenated.
 ///
-/// A walk along the ring meets members as owners. Seen backwards, the order of first meetings is a list in which the
-/// owners of each partition move to the front; going round twice joins the end of the ring to its beginning.
+/// Members are ordered by their first appearance as an owner along the ring. Visiting the partitions in reverse and moving each
+/// one's owners to the front yields that order. Two passes handle the wrap-around.
 pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
     let domains = Domains::new(layout);
     let mut walk: Vec<NodeId> = layout.members().iter().map(|member| member.id).collect();
@@ -211,7 +206,7 @@ pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
                 .rev()
                 .for_each(|owner| move_to_front(&mut walk, *owner));
             if last_round {
-                // The owners themselves are met first.
+                // The partition's owners are at the front of `walk`.
                 backwards.push(domains.sorted(&walk, owners.len()));
             }
         }
@@ -225,7 +220,7 @@ fn move_to_front(walk: &mut [NodeId], node: NodeId) {
     }
 }
 
-/// What stand-ins are sorted by: each member's zone, by number, and whether it owns anything.
+/// The sort criteria for stand-ins: each member's zone number, and whether its weight is non-zero.
 struct Domains {
     of: HashMap<NodeId, (usize, bool)>,
     zones: usize,
@@ -253,8 +248,8 @@ impl Domains {
         }
     }
 
-    /// `walk`, which begins with so many `owners`, with its stand-ins in order of preference. Taking the next one of
-    /// the least used zone again and again is sorting by how often a member's zone is used before it.
+    /// Sorts the stand-ins in `walk`, which follow the first `owners` entries. Sorting by the number of earlier members in the
+    /// same zone is equivalent to repeatedly picking from the least-used zone.
     fn sorted(&self, walk: &[NodeId], owners: usize) -> Vec<NodeId> {
         let mut used = vec![0; self.zones];
         let ranked = walk.iter().enumerate().map(|(at, node)| {
@@ -263,7 +258,8 @@ impl Domains {
             (
                 (
                     at >= owners,
-                    // An owner that is leaving keeps its place: a database with a smaller N takes the first of the list.
+                    // A leaving owner (weight 0) keeps its position, because a database with a smaller N uses a prefix of the
+                    // list.
                     at >= owners && !owning,
                     if at < owners { 0 } else { used[zone] },
                 ),
@@ -321,7 +317,7 @@ mod tests {
         }
     }
 
-    /// Stand-ins as the module's words have them, taken one by one.
+    /// A reference implementation that picks the stand-ins one at a time.
     fn stand_ins_naively(layout: &Layout, partition: Partition) -> Vec<NodeId> {
         let count = layout.partitions().count();
         let ahead = (0..count).flat_map(|step| {
@@ -386,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn members_without_weight_stand_in_last_even_in_a_zone_of_their_own() {
+    fn members_of_weight_zero_come_last_in_preference_lists_regardless_of_zone() {
         let ring = ring(
             &[
                 member(1, 1, "a"),
@@ -426,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_partitions_that_do_not_exist_have_no_place() {
+    fn lookups_of_unknown_nodes_and_partitions_return_nothing() {
         let ring = ring(&[member(1, 1, "a")], 3);
         assert_eq!(
             ring.role(region(Partition(0)), NodeId(1)),

@@ -1,17 +1,14 @@
-//! Replacement owners.
+//! Picks replacements for owners that were permanently lost before their layout took effect.
 //!
-//! Picks the nodes that replace owners which were gone for good before their layout came into
-//! force.
-//!
-//! While every region has an owner left, none are needed: the next plan fills the gaps. A region
-//! without one cannot be handed over, so its stand-ins become its owners.
+//! No replacement is needed while every region has a surviving owner, because the next layout fills the gaps. A region with no
+//! owner cannot be handed over, so its stand-ins become its owners.
 
 use super::layout::Layout;
 use super::preference::preference_lists;
 use crate::base::id::NodeId;
 
 impl Layout {
-    /// Whether some region has no owner among the remaining nodes.
+    /// Returns whether some region has no owner among the remaining nodes.
     pub fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
         let least = usize::from(self.replicas.least());
         self.owners
@@ -19,9 +16,8 @@ impl Layout {
             .any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
     }
 
-    /// This layout with other owners where regions have none left: remaining members, in the order
-    /// in which they would stand in, then the nodes that were to own it. None if no remaining node
-    /// may own anything.
+    /// Returns this layout with new owners for regions that lost all of theirs: surviving members in stand-in order, then the
+    /// original owners. Returns `None` if no surviving node has non-zero weight.
     pub fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self
@@ -53,7 +49,7 @@ impl Layout {
         })
     }
 
-    /// A copy of this layout, to succeed it in place of `next`.
+    /// Returns a copy of this layout with the version and parent of `next`, to replace `next`.
     pub fn instead_of(&self, next: &Layout) -> Layout {
         Layout {
             version: next.version,
@@ -85,7 +81,7 @@ mod tests {
         )
     }
 
-    /// The regions that have nobody left.
+    /// Counts the regions whose owners are all in `gone`.
     fn lost(layout: &Layout, gone: &BTreeSet<NodeId>) -> usize {
         let regions = layout.partitions().iter().flat_map(|partition| {
             [0, 5].map(|db| Region {
@@ -104,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_nobody_left_gets_others() {
+    fn replacements_are_assigned_only_to_regions_that_lost_all_owners() {
         for (replicas, own) in [(1, None), (2, None), (3, None), (3, Some(1))] {
             let mut all = Replicas::from(replicas);
             all.set_own(Db(5), own);
@@ -140,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_inherits_where_nobody_with_weight_is_left() {
+    fn no_replacement_is_assigned_if_only_nodes_of_weight_zero_remain() {
         let layout = layout(3, 2);
         assert_eq!(layout.with_replacements(|id| id == NodeId(3)), None);
         let next = plan(layout.members(), layout.partitions(), 1, Some(&layout));

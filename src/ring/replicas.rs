@@ -1,17 +1,17 @@
-//! N: how many nodes own a key, by its database.
+//! The replication factor N, which can be set per database.
 //!
-//! Owners of a partition are listed once, as many as the largest N asks for. A database with a smaller N has the first of
-//! them: any beginning of the list is as good a list for a smaller N (see [`super::Layout::owners`]).
+//! A partition has one owner list, as long as the largest N. A database with a smaller N uses a prefix of that list: see
+//! [`super::Layout::owners`].
 //!
-//! So terms and coordinators stay per partition, and changing one database's N moves no other. A layout for each N
-//! would need its own terms, and several nodes per slot on the cluster port. The price: when members change, a database
-//! with a small N moves up to twice the minimum. Such a layout is refused while a member runs a version that cannot
-//! read it.
+//! With one shared owner list, terms and coordinators stay per partition, and changing one database's N moves no other database.
+//! A layout for each N would need its own terms, and several nodes per slot on the cluster port. The cost is that a membership
+//! change moves up to twice the minimum for a database with a small N. Per-database factors are refused while a member runs a
+//! version that cannot read them.
 //!
-//! The rest of the list are that database's first stand-ins. One of them coordinates, as a *proxy*, while no owner of
-//! the region is ready. A proxy is never authoritative: it asks the live owners before each command, and only they
-//! count. A change of order alone can change a region's owners, and while N changes each side of the change uses its
-//! own.
+//! The owners after a database's prefix are its first stand-ins. One of them coordinates as a *proxy* while no owner of the
+//! region is ready. A proxy is never authoritative: it queries the live owners before each command, and only they count towards
+//! the quorum. Reordering the list can change a region's owners. While N changes, the old and the new layout each use their own
+//! N.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use bytes::BufMut;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::Db;
 
-/// N of all databases, but for those that have one of their own.
+/// The default replication factor, with per-database overrides.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Replicas {
     all: u8,
@@ -37,17 +37,17 @@ impl From<u8> for Replicas {
 }
 
 impl Replicas {
-    /// N of all databases that have none of their own.
+    /// Returns the default replication factor.
     pub fn all(&self) -> u8 {
         self.all
     }
 
-    /// Databases with an N of their own, which may be the same as that of all others: it stays when that changes.
+    /// Returns the per-database overrides. An override may equal the default, and is kept when the default changes.
     pub fn own(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }
 
-    /// N of a database.
+    /// Returns the replication factor of `db`.
     pub fn of(&self, db: Db) -> u8 {
         self.own.get(&db).copied().unwrap_or(self.all)
     }
@@ -56,22 +56,22 @@ impl Replicas {
         [self.all].into_iter().chain(self.own.values().copied())
     }
 
-    /// The largest N.
+    /// Returns the largest replication factor.
     pub fn most(&self) -> u8 {
         self.each().fold(self.all, u8::max)
     }
 
-    /// The smallest N.
+    /// Returns the smallest replication factor.
     pub fn least(&self) -> u8 {
         self.each().fold(self.all, u8::min)
     }
 
-    /// Sets N of all that have none of their own.
+    /// Sets the default replication factor.
     pub fn set_all(&mut self, replicas: u8) {
         self.all = replicas;
     }
 
-    /// Gives a database an N of its own, or takes it away.
+    /// Sets or removes a database's override of the replication factor.
     pub fn set_own(&mut self, db: Db, replicas: Option<u8>) {
         match replicas {
             Some(replicas) => self.own.insert(db, replicas),
@@ -79,7 +79,7 @@ impl Replicas {
         };
     }
 
-    /// The databases with their own N, as text: `5=2,7=1`.
+    /// Formats the overrides as `database=N` pairs, such as `5=2,7=1`.
     pub fn own_text(&self) -> String {
         let own: Vec<String> = self
             .own
@@ -89,7 +89,7 @@ impl Replicas {
         own.join(",")
     }
 
-    /// All numbers in use, each within `most`.
+    /// Clamps every replication factor to `1..=most`.
     pub(super) fn clamped(mut self, most: u8) -> Replicas {
         self.all = self.all.clamp(1, most);
         self.own
@@ -98,12 +98,12 @@ impl Replicas {
         self
     }
 
-    /// Whether no number is 0, or more than `most`, and the cluster's own database has none of its own.
+    /// Returns whether every replication factor is in `1..=most` and the internal database has no override.
     pub(super) fn is_within(&self, most: u8) -> bool {
         self.each().all(|number| (1..=most).contains(&number)) && !self.own.contains_key(&Db::OWN)
     }
 
-    /// Appends those that databases have for themselves.
+    /// Encodes the per-database overrides.
     pub(super) fn put_own(&self, out: &mut impl BufMut) {
         put_varint(out, self.own.len() as u64);
         for (db, replicas) in &self.own {
@@ -111,7 +111,7 @@ impl Replicas {
         }
     }
 
-    /// Reads what [`Replicas::put_own`] wrote.
+    /// Decodes the output of [`Replicas::put_own`].
     pub(super) fn read_own(&mut self, reader: &mut Reader) -> Decoded<()> {
         for _ in 0..reader.count()? {
             self.own.insert(Db(reader.u8()?), reader.u8()?);
@@ -119,7 +119,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// N of every database there can be, to be looked up by its number.
+    /// Returns the replication factors of all possible databases, indexed by database number.
     pub(super) fn table(&self) -> Vec<u8> {
         (0..=u8::MAX).map(|db| self.of(Db(db))).collect()
     }

@@ -1,8 +1,8 @@
-//! Slots, as Redis Cluster has them, and tokens: a key's place on the ring.
+//! Redis Cluster hash slots, and tokens, which are the positions of keys on the ring.
 //!
-//! A token orders all keys of a cluster. Its slot comes first, so that what a node owns is a run of tokens; 48 bits of
-//! hash follow, so that a run can be walked and compared in small pieces. A token is also a `SCAN` cursor: below 2⁶²,
-//! where clients that read cursors as signed numbers are safe.
+//! Tokens order all keys of a cluster. The slot comes first, so that a partition is a contiguous token range. 48 hash bits
+//! follow, so that a range can be scanned and compared in small pieces. A token is also a `SCAN` cursor, and stays below 2⁶² for
+//! clients that parse cursors as signed integers.
 
 use memchr::memchr;
 use xxhash_rust::xxh3::xxh3_64;
@@ -20,17 +20,15 @@ const HASH_BITS: u32 = 48;
 pub struct Slot(u16);
 
 impl Slot {
-    /// The slot of `key`.
     pub fn of(key: &[u8]) -> Slot {
         Slot(crc16(hashtag(key)) % SLOTS)
     }
 
-    /// The slot numbered so; none from 16384 on.
+    /// Returns `None` if `number` is 16384 or greater.
     pub fn new(number: u16) -> Option<Slot> {
         (number < SLOTS).then_some(Slot(number))
     }
 
-    /// Its number, below 16384.
     pub fn number(self) -> u16 {
         self.0
     }
@@ -41,48 +39,46 @@ impl Slot {
 pub struct Token(u64);
 
 impl Token {
-    /// The highest token.
     pub const MAX: Token = Token((1 << (SLOT_BITS + HASH_BITS)) - 1);
 
-    /// The token of `key`. Keys of one hashtag share the slot, not the hash.
+    /// Returns the token of `key`. Keys of one hashtag share the slot, not the hash.
     pub fn of(key: &[u8]) -> Token {
         let hash = xxh3_64(key) >> (u64::BITS - HASH_BITS);
         Token(Token::first_of(Slot::of(key)).0 | hash)
     }
 
-    /// The lowest token of `slot`.
+    /// Returns the lowest token of `slot`.
     pub fn first_of(slot: Slot) -> Token {
         Token(u64::from(slot.0) << HASH_BITS)
     }
 
-    /// The highest token of `slot`.
+    /// Returns the highest token of `slot`.
     pub fn last_of(slot: Slot) -> Token {
         Token(Token::first_of(slot).0 | ((1 << HASH_BITS) - 1))
     }
 
-    /// The token with this raw value, such as a client's `SCAN` cursor; none above [`Token::MAX`].
+    /// Returns the token with this raw value, such as a client's `SCAN` cursor; none above [`Token::MAX`].
     pub fn from_raw(raw: u64) -> Option<Token> {
         (raw <= Token::MAX.0).then_some(Token(raw))
     }
 
-    /// The raw value, below 2⁶².
+    /// Returns the raw value, below 2⁶².
     pub fn raw(self) -> u64 {
         self.0
     }
 
-    /// The slot this token lies in.
     pub fn slot(self) -> Slot {
         Slot((self.0 >> HASH_BITS) as u16)
     }
 
-    /// The token after this one; none after the last.
+    /// Returns the token after this one; none after the last.
     pub fn next(self) -> Option<Token> {
         Token::from_raw(self.0 + 1)
     }
 }
 
-/// The part of `key` that places it (Redis Cluster specification, "Hash tags"): what stands between the first `{` and
-/// the first `}` after it, or the whole key if there is no such pair or nothing in between.
+/// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
+/// and the next `}`, or the whole key if that tag is missing or empty.
 pub fn hashtag(key: &[u8]) -> &[u8] {
     let tag = memchr(b'{', key).and_then(|open| {
         let rest = key.get(open + 1..)?;
@@ -98,7 +94,8 @@ pub fn hashtag(key: &[u8]) -> &[u8] {
 ///
 /// `redis_keyslot` of redis-protocol takes one byte at a time and about three times as long; `benches/resp.rs` compares them.
 fn crc16(bytes: &[u8]) -> u16 {
-    // Each step waits for the one before, and a command needs its key's slot several times: so four bytes at a time.
+    // Process four bytes per iteration: each iteration depends on the previous one, and a command computes its slot several
+    // times.
     let (quads, rest) = bytes.as_chunks::<4>();
     let crc = quads.iter().fold(0, |crc: u16, [a, b, c, d]| {
         let ([high, low], [one, two, three]) = (crc.to_be_bytes(), &CRC16_AHEAD);

@@ -1,7 +1,7 @@
-//! What a failed [assertion](crate::base::invariant) does to a node: it ends the process at once.
+//! Exits the process immediately when an [assertion](crate::base::invariant) fails.
 //!
-//! The thread that failed does not unwind, so it keeps its locks, and nothing can catch it. There is no orderly stop, which
-//! would write clocks from a memory that is wrong. The next start recovers from the disk, as after a kill.
+//! The failing thread does not unwind, so it keeps its locks and nothing can catch the failure. A clean shutdown is skipped,
+//! since it could persist corrupt in-memory clocks. The next start recovers as after a crash.
 
 use std::io::{Write, stderr};
 
@@ -20,7 +20,7 @@ pub(super) fn set_up(config: &Config) {
 }
 
 fn stop(violation: &Violation) -> ! {
-    // The log may be off, or lie on a disk that hangs.
+    // Write to standard error first, since the log may be disabled or on a stalled disk.
     let _ = writeln!(stderr(), "{violation}");
     tracing::error!(
         "{violation}. This is a bug in redynamo. The node stops and commits nothing more; it can be started again"

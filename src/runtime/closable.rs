@@ -1,8 +1,7 @@
-//! A store that can be closed while others still hold it: what they ask for afterwards fails.
+//! A store that can be closed while it is shared. Later calls fail.
 //!
-//! A store that has failed must be let go of (its threads, its lock on the directory) before it can
-//! be opened again, and its holders (tasks, caches, committers of the life that ends) will not all
-//! let go at once.
+//! A failed store must release its threads and directory lock before it can be reopened, but tasks, caches and committers may
+//! still hold references to it.
 
 use std::sync::Arc;
 use std::thread::sleep;
@@ -16,7 +15,7 @@ use crate::storage::{
     StoreError, StoreUsage, Visitor,
 };
 
-/// How often to look whether calls under way have ended.
+/// How often `close` checks whether the calls in progress have finished.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A store that can be closed while it is shared.
@@ -24,12 +23,11 @@ pub struct ClosableStore {
     inner: ArcSwapOption<Box<dyn Store>>,
     fingerprint: Fingerprint,
     boot: u128,
-    /// They hold no lock and no thread, and the next life gives other ids.
+    /// The blob store stays open: it holds no lock or thread, and the reopened store assigns different blob ids.
     blobs: Arc<dyn Blobs>,
 }
 
 impl ClosableStore {
-    /// Takes over an open store.
     pub fn new(store: Box<dyn Store>) -> ClosableStore {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         ClosableStore {
@@ -40,8 +38,7 @@ impl ClosableStore {
         }
     }
 
-    /// Closes it: waits up to `timeout` for calls under way, then drops it. Says whether it is closed; if not, a call
-    /// hangs in it. Blocks.
+    /// Blocks up to `timeout` for calls in progress, then drops the store. Returns false if a call is still running.
     pub fn close(&self, timeout: Duration) -> bool {
         let Some(mut store) = self.inner.swap(None) else {
             return true;
@@ -207,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_store_that_it_took_over() {
+    fn closable_store_delegates_to_the_wrapped_store() {
         let below = MemoryStore::new();
         let (fingerprint, boot) = (below.fingerprint(), below.boot_id());
         let store = ClosableStore::new(Box::new(below));
@@ -220,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_under_way_is_waited_for_and_no_longer_than_timeout() {
+    fn close_times_out_while_a_call_is_in_progress() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
         store
             .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)

@@ -22,10 +22,10 @@ use crate::node::{CurrentNode, Node};
 
 /// Pause between rounds of attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
-/// How often a member searches for others: while it reaches none, and while it reaches some.
+/// The interval between searches for missing members: (no peer reachable, some peer reachable).
 const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
 
-/// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so. None if this node is to found one.
+/// Joins a cluster through any of `seeds`, retrying indefinitely. Returns `None` if this node should create a new cluster.
 pub async fn join(
     config: &Config,
     seeds: &Seeds,
@@ -33,7 +33,7 @@ pub async fn join(
     introduction: &Introduction,
     me: &Member,
 ) -> Option<Welcome> {
-    // The answers end with the search, so this node never denies a cluster that it has.
+    // Reply "no cluster" to peers only while searching, so that the reply is never outdated.
     let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
     let welcome = tokio::select! {
         biased;
@@ -65,7 +65,8 @@ async fn ask_seeds(
     };
     loop {
         let (mut is_first, mut is_refused) = (seeds.is_first, false);
-        // By id, since two addresses may lead to one node. By round, since a node may have joined a cluster meanwhile.
+        // Count by id, since two addresses may reach one node. Reset on each pass, since a node may have joined a cluster
+        // meanwhile.
         let mut without_cluster = BTreeSet::from([me.id]);
         for seed in &seeds.others {
             let why = match timeout(DIAL_TIMEOUT, dial(seed, &greeting)).await {
@@ -75,7 +76,7 @@ async fn ask_seeds(
                     error.to_string()
                 }
                 Ok(Err(error)) => match NoCluster::sender(&error) {
-                    // Its own name may resolve only after its start.
+                    // This seed is the node itself: its DNS name may not have resolved at startup.
                     Some(id) if id == me.id => {
                         is_first |= config.join.first() == Some(seed);
                         continue;
@@ -118,7 +119,7 @@ async fn ask_seeds(
     }
 }
 
-/// What is at an address where no node answers as nodes do, if that can be told.
+/// Probes an address that failed the handshake, and returns advice if it is a client or HTTP port.
 async fn what_is_at(address: &str) -> Option<String> {
     let asking = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
@@ -137,7 +138,7 @@ async fn what_is_at(address: &str) -> Option<String> {
     ))
 }
 
-/// For a member that is by itself: the first of `seeds` that belongs to another cluster.
+/// Returns the first of `seeds` that belongs to another cluster. Used by a node without peers.
 pub async fn find_strangers(
     seeds: &[String],
     introduction: &Introduction,
@@ -158,19 +159,20 @@ pub async fn find_strangers(
     None
 }
 
-/// Dials every address where a missing member may be. A member that answers learns where this node is, and says where it
-/// knows the others to be. Returns whether any did.
+/// Dials every address where a missing member may be, and exchanges member addresses with each node that responds. Returns
+/// whether any did.
 ///
-/// One answer is not enough: after a move, members may have met in several groups.
+/// The search continues after the first response, since after an address change the members may have reconnected in separate
+/// groups.
 pub async fn search(introduction: &Introduction, node: &Node) -> bool {
-    // The whole list: a name that led to this node at its start may lead to others too, or by now.
+    // Use the whole `join` list: a name that resolved to this node at startup may also resolve to others.
     let join = introduction.policy.settings.config().join.clone();
     let names = node.members.addresses_to_search(&join);
     let searches = names.iter().map(|name| search_at(name, introduction, node));
     join_all(searches).await.contains(&true)
 }
 
-/// Dials all addresses that `name` has now.
+/// Dials all addresses that `name` resolves to.
 async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool {
     let Ok(Ok(addresses)) = timeout(DIAL_TIMEOUT, lookup_host(name)).await else {
         tracing::debug!(%name, "not resolved");
@@ -192,8 +194,8 @@ async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool
     join_all(dials).await.contains(&true)
 }
 
-/// Searches for missing members for as long as the process runs. A node that never had peers may instead be set to join
-/// a cluster that was down when it started.
+/// Searches for missing members indefinitely. A node without peers also checks whether its seeds belong to a cluster that was
+/// down when it started.
 pub async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
     let mut searched = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! The disk below the data directory, asked from outside of the store, which may hang: whether it takes writes.
+//! Checks whether the data directory's disk accepts writes, bypassing the store, which may hang.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// What a probe writes.
+/// The name of the temporary file that tests the disk.
 const PROBE: &str = "PROBE";
 const PROBE_BYTES: usize = 256 * 1024;
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_takes_writes_passes_and_nothing_is_left_of_the_probe() {
+    fn probe_succeeds_on_a_writable_disk_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         probe(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_is_not_asked_again_and_its_late_answer_counts() {
+    async fn hung_disk_operation_is_not_repeated_and_its_late_result_is_returned() {
         let mut questions = Questions::default();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let hanging = move || {

@@ -16,10 +16,9 @@ use crate::peer::{Request, Response};
 
 /// How long a thread that gives up its tasks waits for another thread to take them over.
 const HANDOVER: Duration = Duration::from_millis(200);
-/// How often it tries to hand them over.
+/// The number of attempts to move a thread's tasks to another thread.
 const HANDOVERS: u32 = 5;
 
-/// Production's [`Env`].
 pub struct TokioEnv {
     links: Arc<Links>,
 }
@@ -58,8 +57,8 @@ impl Env for TokioEnv {
         if !serves {
             return;
         }
-        // This thread's other tasks go to another one. If that blocks in turn, they may come back here when the wait ends.
-        // So they are gone for certain only if one of them runs while this thread waits without having said so.
+        // `block_in_place` moves this thread's tasks to another thread, but they may return if that one blocks too. The move is
+        // confirmed only if a task runs while this thread blocks outside `block_in_place`.
         for _ in 0..HANDOVERS {
             tokio::task::block_in_place(|| runs_a_task_within(HANDOVER));
             if runs_a_task_within(HANDOVER / 10) {
@@ -84,7 +83,7 @@ pub fn wall_ms() -> u64 {
         .map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Milliseconds since the machine began, sleep included where the system counts it.
+/// Returns the milliseconds since boot, including suspended time where the system counts it.
 fn uptime_ms() -> u64 {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     const CLOCK: ClockId = ClockId::Boottime;
@@ -94,10 +93,10 @@ fn uptime_ms() -> u64 {
     (shown.tv_sec.cast_unsigned() * 1_000).saturating_add(shown.tv_nsec.cast_unsigned() / 1_000_000)
 }
 
-/// A number that nobody can guess.
+/// Returns a cryptographically secure random number.
 pub fn random() -> u64 {
     let mut bytes = [0; 8];
-    // Without the system's randomness no id would be an id.
+    // Ids would not be unique without system randomness, so a failure is fatal.
     getrandom::fill(&mut bytes).unwrap_or_else(|error| {
         tracing::error!("the system gives no random numbers: {error}");
         std::process::abort()
@@ -105,7 +104,7 @@ pub fn random() -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// Blocks until the runtime has run a new task; says whether it did in time.
+/// Blocks until the runtime has run a newly spawned task. Returns false on timeout.
 fn runs_a_task_within(time: Duration) -> bool {
     let (ran, has_run) = std::sync::mpsc::channel();
     tokio::spawn(async move { ran.send(()) });

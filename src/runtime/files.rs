@@ -1,4 +1,4 @@
-//! The order of open files.
+//! Assigns high file descriptors to peer connections.
 //!
 //! When a process dies, Linux closes its descriptors from the highest to the lowest. A client that
 //! noticed the death before the peers would turn to one of them, which would forward its command to
@@ -11,10 +11,10 @@ use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 
-/// Places beyond this one would only make the table larger.
+/// The upper bound for descriptor numbers. Higher ones would only enlarge the kernel's descriptor table.
 const MOST_PLACES: u64 = 1 << 16;
 
-/// Moves a peer's connection behind those of clients. Where there is no such place, it stays where it is.
+/// Moves a peer connection to a descriptor above those of clients, if one is free.
 pub fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
     let places = getrlimit(Resource::Nofile)
         .current
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_s_connection_has_a_place_behind_those_of_clients_and_works_there() {
+    async fn peer_connection_works_after_moving_to_a_high_file_descriptor() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut peer = TcpStream::connect(listener.local_addr().unwrap())
             .await

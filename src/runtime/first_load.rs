@@ -18,17 +18,16 @@ use crate::server::Server;
 use crate::storage::format;
 use crate::tls::Stream;
 
-/// The importer, which belongs to the command line. It blocks.
+/// The blocking import function, supplied by the `cli` module.
 pub type LoadFile = fn(&FirstLoad, OwnNode) -> Result<(), StartError>;
 
-/// What a new node loads.
+/// The Redis data file that a new node loads at its first start.
 #[derive(Clone)]
 pub struct FirstLoad {
     /// The file, or the manifest of a multi-part AOF.
     pub path: PathBuf,
-    /// Whether it is an AOF.
     pub is_aof: bool,
-    /// `aof-load-truncated`
+    /// The value of `aof-load-truncated`.
     pub accepts_truncated: bool,
     /// The importer's state directory.
     pub state: PathBuf,
@@ -36,8 +35,8 @@ pub struct FirstLoad {
 
 /// Connects to the node of this process without a port.
 pub struct OwnNode {
-    /// A server of its own: it is open while the other says `LOADING`, and has none of its users, renamed commands
-    /// and limits for clients.
+    /// A private server that accepts commands while the public one replies `LOADING`. The configured users, renamed commands and
+    /// client limits do not apply to it.
     server: Arc<Server>,
     runtime: Handle,
 }
@@ -50,7 +49,7 @@ impl OwnNode {
         };
         let settings = Arc::new(sources.load().map_err(StartError::because)?);
         let server = Server::new(public.current().clone(), settings, Arc::default(), None);
-        // A new server applies its settings to the node, which must keep the real ones.
+        // Creating a server applies its settings to the node, so restore those of the public server.
         public.switch_to(public.node());
         Ok(OwnNode {
             server,
@@ -58,7 +57,7 @@ impl OwnNode {
         })
     }
 
-    /// A new connection with all rights.
+    /// Opens an in-process connection with all permissions.
     pub fn connect(&self) -> io::Result<UnixStream> {
         let _context = self.runtime.enter();
         let (client, served) = UnixStream::pair()?;
@@ -72,7 +71,7 @@ impl OwnNode {
 }
 
 impl FirstLoad {
-    /// Chooses the file as Redis does. If there is one, the store becomes provisional.
+    /// Chooses the file to load, as Redis does. If there is one, marks the store to be discarded unless the load completes.
     pub(super) fn prepare(config: &Config) -> Result<Option<FirstLoad>, StartError> {
         let files = &config.redis_files;
         let (chosen, why_not_the_other) = if files.uses_aof {

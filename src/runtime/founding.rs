@@ -1,4 +1,4 @@
-//! Which cluster a node belongs to, when its directory does not say so or others say otherwise.
+//! Decides whether a node creates or joins a cluster, and resolves conflicts between two clusters.
 //!
 //! A node with an empty directory founds a cluster if it has no address to join, or if the first
 //! address is its own and no other answers. That is a mistake if the node is a member that lost its
@@ -7,8 +7,8 @@
 //! it restarts and joins that cluster; otherwise it exits with advice. The same applies to a
 //! founder that is later told to join another cluster.
 //!
-//! With `found-by-majority` silence is not enough: a majority of the list must say that they have no
-//! cluster. Still only the first founds one, so two majorities cannot make two clusters.
+//! With `found-by-majority`, a majority of the `join` list must explicitly report having no cluster. Only the first node of the
+//! list may create one, so two majorities cannot create two clusters.
 
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;
@@ -25,31 +25,31 @@ use crate::config::Config;
 use crate::node::Node;
 use crate::storage::{Change, Durability, Space, Store, StoreError, format};
 
-/// The key in [`Space::Node`] under which it stands where the other cluster was last seen.
+/// The key in [`Space::Node`] for the address of another cluster that claims this node as a member.
 const RIVAL_KEY: &[u8] = b"rival";
 
-/// Another cluster that this node belongs to, as others say or as it was told.
+/// Evidence that this node belongs to another cluster, from a peer's handshake or the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterClaim {
-    /// A node of that cluster, `host:peer-port`.
+    /// The `host:peer-port` of a node in the other cluster.
     pub at: String,
-    /// Which clusters, in words.
+    /// A description of both clusters, for messages.
     pub clusters: String,
 }
 
-/// The first claim that another cluster made on this node. Clones share their state.
+/// The first report that this node is a member of another cluster. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
 
 impl Claims {
-    /// Makes a claim.
+    /// Records that another cluster claims this node. Only the first claim is kept.
     pub fn make(&self, claim: ClusterClaim) {
         if self.0.0.set(claim).is_ok() {
             self.0.1.notify_one();
         }
     }
 
-    /// Resolves when one has been made.
+    /// Waits until another cluster claims this node as a member.
     pub async fn made(&self) -> ClusterClaim {
         loop {
             if let Some(claim) = self.0.0.get() {
@@ -60,12 +60,11 @@ impl Claims {
     }
 }
 
-/// Why a node does not go on.
+/// Why a node stopped without a shutdown request.
 #[derive(Debug)]
 pub enum Halt {
-    /// The node has failed.
     Failed(StartError),
-    /// Its directory holds nothing, and it is to join another cluster: one of its configuration, or of this address.
+    /// The node holds no data and restarts to join another cluster, through this address or its `join` setting.
     Restart(Option<String>),
 }
 
@@ -75,8 +74,8 @@ impl From<StartError> for Halt {
     }
 }
 
-/// Stops a node that another cluster has claimed, and decides how it goes on. Writes end before the
-/// check whether it holds data.
+/// Stops a node that another cluster claims as a member, and decides whether it can join that cluster. Writes stop before the
+/// check for data.
 pub fn end_claimed(
     node: &Node,
     open: OpenStore,
@@ -88,7 +87,7 @@ pub fn end_claimed(
     Ok(judge(node, &*store, config, claim))
 }
 
-/// What becomes of a node that has ended since another cluster claims it.
+/// Decides whether a stopped node joins the cluster that claims it. A node that holds keys fails instead.
 fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
     let replica = node.replica();
     let keys: u64 = replica
@@ -98,7 +97,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
     if keys == 0 {
         return give_way(config, claim);
     }
-    // Or it would serve again until it is dialled.
+    // Persist the conflict, or a restarted node would serve clients until the other cluster contacts it.
     let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
     if let Err(error) = store.write(vec![rival], Durability::Synced) {
         tracing::warn!("it could not be noted where the other cluster is: {error}");
@@ -110,7 +109,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
     ))
 }
 
-/// Has a node to which no client has written join the cluster that claims it.
+/// Requests a restart to join the cluster that claims this node. The node must hold no client writes.
 pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
     tracing::warn!(
         "Nothing was written here: this node begins anew, and joins {} ({})",
@@ -120,14 +119,14 @@ pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
     Halt::Restart(Some(claim.at).filter(|at| !config.join.contains(at)))
 }
 
-/// Where another cluster was that claimed this node.
+/// Returns the stored address of another cluster that claimed this node as a member.
 pub fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
     Ok(store
         .get(Space::Node, RIVAL_KEY)?
         .and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
 }
 
-/// What to say of a node that has data and belongs to another cluster as well.
+/// Returns the error for a node that holds data but is also a member of another cluster.
 pub fn two_truths(
     config: &Config,
     ClusterClaim { at, clusters }: &ClusterClaim,
@@ -141,7 +140,7 @@ pub fn two_truths(
     ))
 }
 
-/// Starts this program once more in the place of this process, with an empty directory. Returns only if that fails.
+/// Discards the node's store and re-executes the program. Returns only on failure.
 pub fn restart(config: &Config, join: Option<String>) -> StartError {
     if let Err(error) = format::start_over(&config.dir) {
         return StartError::because(error);
@@ -160,7 +159,7 @@ pub fn restart(config: &Config, join: Option<String>) -> StartError {
     ))
 }
 
-/// What was fixed when the cluster was founded is not changed by a configuration.
+/// Logs configured values of `partitions` and `replicas` that the existing cluster overrides.
 pub fn note_fixed(config: &Config, membership: &Membership) {
     if membership.partitions.count() != config.partitions {
         let count = membership.partitions.count();
@@ -182,7 +181,7 @@ pub fn note_fixed(config: &Config, membership: &Membership) {
 pub struct Seeds {
     /// The addresses of other nodes.
     pub others: Vec<String>,
-    /// Whether this node comes first, and so may found a cluster.
+    /// Whether this node is first in the `join` list, and so may create a cluster.
     pub is_first: bool,
 }
 
@@ -198,7 +197,7 @@ impl Seeds {
     }
 }
 
-/// Whether an address is that at which this node is met by others.
+/// Returns whether `address` is this node's own peer address.
 fn is_own(config: &Config, address: &str) -> bool {
     let announced = config
         .announce_ip
@@ -208,7 +207,7 @@ fn is_own(config: &Config, address: &str) -> bool {
         return announced;
     };
     let listens = |host: &str, at: std::net::IpAddr| match host {
-        // Only addresses of this machine can be bound.
+        // With a wildcard listener, test whether the address is local by binding to it.
         "0.0.0.0" | "::" => UdpSocket::bind((at, 0)).is_ok(),
         host => (host, 0)
             .to_socket_addrs()
@@ -225,7 +224,7 @@ fn is_own(config: &Config, address: &str) -> bool {
 }
 
 impl Introduction {
-    /// Whether a node that is by itself was claimed; never resolves for one that has others.
+    /// Waits until another cluster claims this node as a member. Never resolves if the node has peers.
     pub async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
         loop {
             let claim = self.claims.made().await;

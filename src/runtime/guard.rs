@@ -17,10 +17,10 @@ use crate::storage::{Committer, SyncPolicy};
 /// How often to look.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A thread that computes for so much of the time between two looks is at work.
+/// If the process uses this much CPU time between two checks, it is busy rather than stalled.
 const AT_WORK: Duration = Duration::from_millis(25);
 
-/// Begins to look, for as long as the process runs. To be called within the runtime that serves.
+/// Starts the watchdog thread. Must be called within the serving Tokio runtime.
 pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
     let pulse = Arc::new(AtomicU64::new(0));
     let beating = pulse.clone();
@@ -73,7 +73,7 @@ fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
     }
 }
 
-/// Whether commits and syncs follow what is submitted.
+/// Detects stalled commits and syncs.
 #[derive(Default)]
 struct Disk {
     commits: Watchdog,
@@ -99,7 +99,7 @@ mod tests {
     use crate::storage::{Change, MemoryStore, Space};
 
     #[test]
-    fn commits_and_syncs_that_do_not_follow_are_a_standstill() {
+    fn pending_commits_and_syncs_without_progress_count_as_a_stall() {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
         let mut disk = Disk::default();
         let second = Duration::from_secs(1);

@@ -5,7 +5,7 @@
 //! found while running ── the others have all of it ────┴─▶ set aside ─▶ empty store, same member ─▶ refilled ─▶ deleted
 //! ```
 //!
-//! A running node halts its committer, and the keeper reopens the store as after any failure.
+//! A running node halts its committer, and `Keeper` reopens the store as after any storage failure.
 
 use std::fmt::Display;
 use std::io;
@@ -30,20 +30,21 @@ use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a damaged node waits at least, so that a peer that has just decided to replace its store has left the quorums.
+/// The minimum wait before replacing a damaged store, so that a peer that is replacing its own has left the quorums first.
 const NOTICE: Duration = Duration::from_secs(2);
-/// Damage that still fails reads after so long is in the way: see [`Node::check_replaceable`].
+/// Damage that still fails reads after this long counts as blocking: see [`Node::check_replaceable`].
 const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
 
-/// Set once the node has started. From then on the keeper reopens the store.
+/// Set once the node has started. After that, a damaged store is replaced without repeating the startup.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
-/// Whether the start has failed on a store that the next attempt replaces.
+/// Returns whether startup failed on a damaged store and should be retried with an empty one.
 pub fn is_start_repeated(config: &Config) -> bool {
     !HAS_STARTED.load(Ordering::Relaxed) && aside::is_ordered(&config.dir)
 }
 
-/// Has a store that does not open set aside at the next attempt, if other nodes own its keys too. Returns this attempt's error.
+/// Marks a damaged store for replacement at the next start attempt, if other nodes also own its keys. Returns the error for this
+/// attempt.
 pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
     metrics::DAMAGE_FOUND.increment();
     let dir = &config.dir;
@@ -62,7 +63,7 @@ pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
     )
 }
 
-/// The error for a read that has failed at the start. Damage gives the store up.
+/// Converts a read failure at startup into an error. A damaged store is marked for replacement if possible.
 pub fn unreadable(config: &Config, error: &StoreError) -> StartError {
     match error {
         StoreError::Damaged(what) => give_up_store(config, FileCheck::explain(&config.dir, what)),
@@ -78,7 +79,7 @@ fn next_step(dir: &Path) -> String {
     )
 }
 
-/// Checks the rows that an empty store would begin with.
+/// Checks the saved copy of the membership for other owners that can refill an empty store.
 fn check_node_rows(dir: &Path) -> Result<(), StoreKept> {
     let read = || {
         let rows = aside::read_node_rows(dir)?;
@@ -129,7 +130,7 @@ pub async fn run(server: Arc<Server>) {
 
 fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Result<()> {
     let replica = node.replica();
-    // Also for a failed store, which may be waiting for this room.
+    // Runs even if the store has failed, since its recovery may need the disk space.
     if replica.damage().is_refilling()
         && !replica.intake().takes(Intake::All)
         && is_short_of_room(node, dir)
@@ -154,7 +155,7 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
     Ok(())
 }
 
-/// Given that writes are refused, whether room is the reason.
+/// Returns whether low disk space is the reason why writes are being refused.
 fn is_short_of_room(node: &Node, dir: &Path) -> bool {
     node.replica().intake().check_sound().is_ok()
         || DiskCapacity::at(dir).is_ok_and(|room| room.free < room.size / 20)
@@ -162,19 +163,19 @@ fn is_short_of_room(node: &Node, dir: &Path) -> bool {
 
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     let replica = node.replica();
-    // A node whose peers were all removed trusts itself without having fetched anything.
+    // If all peers were removed, the node ends its recovery without fetching data, so keep the damaged store.
     if !replica.identity().is_amnesiac() && !node.coordinator.view.load().is_alone() {
         replica.committer().sync().map_err(io::Error::other)?;
         aside::remove(dir)?;
         tracing::info!("The store is refilled, and the damaged one is deleted");
     }
-    // An operator deletes it to accept that no intact owner is left.
+    // An operator can delete the damaged store to accept that no intact replica is left.
     replica.damage().set_refilling(aside::exists(dir)?);
     Ok(())
 }
 
-/// Keeps the file up to date by which an empty store becomes the same member, with the same users. Terms, intents and
-/// fences are left out: they change often, and rule 6 (amnesia) brings them back. Blocks.
+/// Updates the file from which an empty store recovers the node's identity and users. Terms, intents and fences are omitted: they
+/// change often, and rule 6 (amnesia) restores them. Blocks.
 fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
     if copy.is_none() && node.coordinator.view.load().is_alone() {
@@ -191,7 +192,7 @@ fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
             .store()
             .range(Space::Node, from, to, usize::MAX)
         else {
-            // This is the case that the last copy is kept for.
+            // The store is unreadable, so keep the previous copy.
             return Ok(());
         };
         rows.extend(

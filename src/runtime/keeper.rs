@@ -2,18 +2,17 @@
 //! and replaces the node.
 //!
 //! ```text
-//! well ── a write or sync fails, or one hangs ──▶ sick: writes fail at once, reads go on, out of the quorums
-//!   ▲                                                  │ a probe is written and synced, there is room
+//! healthy ── a write or sync fails or hangs ──▶ failed: rejects writes, serves reads, leaves the quorums
+//!   ▲                                                  │ a test write succeeds, and space is free
 //!   └── peers and clients get the new node ◀── close, open, scan
 //! ```
 //!
-//! A reopened store has all acknowledged writes, and may have those that were in flight. So the
-//! node returns as after a kill: it issues dots above its old lease, and catches up before it
-//! coordinates. Low disk space is no failure: it only restricts writes until space is free. A
-//! failure that cannot be repaired ends the process, for a supervisor to restart.
+//! A reopened store has all acknowledged writes, and possibly some that were in flight. The node recovers as after a crash: it
+//! issues dots above its old lease, and catches up before it coordinates. Low disk space only restricts writes. An unrecoverable
+//! failure exits the process, for a supervisor to restart.
 //!
-//! Client connections and peer links survive the swap. If the reopened store ends before the last commit, as the number
-//! of its last note shows, the disk has dropped writes and rule 6 (amnesia) applies.
+//! Client connections and peer links survive the reopening. If the store's last batch number is below the last commit, the disk
+//! has lost writes and rule 6 (amnesia) applies.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,30 +40,29 @@ use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
 /// How often to look.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often while little room is left: a fast writer uses up a small reserve between two usual looks.
+/// The shorter check interval while disk space is low, since a fast writer could exhaust the reserve.
 const SHORT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How long others have to learn that this node leaves the quorums.
+/// The time allowed for peers to learn that this node is leaving the quorums.
 const NOTICE: Duration = Duration::from_millis(100);
-/// How often it is said that lines were left out of the log.
+/// How often the number of dropped log lines is logged.
 const MENTION: Duration = Duration::from_secs(10);
-/// Pauses between probes of a sick disk: at first; at most, when it fails again and again.
+/// The initial and maximum backoff before probing a failed disk.
 const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// After this long without a failure, the next one does not count as repeated.
+/// The backoff is reset after this long without a store failure.
 const WELL: Duration = Duration::from_secs(60);
-/// How often a store that does not open is tried.
+/// The number of retries when reopening the store.
 const TRIES: u32 = 5;
 
 /// A store that is open, and the threads that write to it.
 pub struct OpenStore {
-    /// The store.
     pub store: Arc<ClosableStore>,
     /// The committer's threads.
     pub committing: Vec<JoinHandle<()>>,
 }
 
-/// Why a node is kept no longer.
+/// Why the node cannot keep running.
 pub enum Ended {
-    /// It is no member any more.
+    /// The node has left or was removed from the cluster.
     Dismissed(String),
     /// This process cannot recover its store.
     Lost(StartError),
@@ -91,7 +89,7 @@ pub struct Keeper {
     intake_since: Instant,
     room_is_tight: bool,
     pause: Duration,
-    /// Lines that had been left out of the log when that was last said.
+    /// The count of dropped log lines at the last report.
     left_out: u64,
 }
 
@@ -121,7 +119,7 @@ impl Keeper {
         }
     }
 
-    /// Keeps the node until it cannot be kept.
+    /// Monitors the store until the node ceases to be a member or the store is unrecoverable.
     pub async fn run(&mut self) -> Ended {
         let mut mentioned = Instant::now();
         loop {
@@ -158,7 +156,7 @@ impl Keeper {
         }
     }
 
-    /// Returns the store that is open now.
+    /// Returns the currently open store.
     pub fn into_store(self) -> OpenStore {
         self.open
     }
@@ -167,7 +165,7 @@ impl Keeper {
         self.current.get().replica().committer().clone()
     }
 
-    /// Takes in less when room runs out, and all again when there is some.
+    /// Restricts writes when disk space is low, and lifts the restriction when space is freed.
     async fn check_disk_space(&mut self) {
         let Some(Left { room, needs }) = self.room().await else {
             return;
@@ -175,7 +173,7 @@ impl Keeper {
         self.room_is_tight = needs.is_tight(room.free);
         let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(room.free);
         let next = match (self.intake, needs.intake(room.free, self.intake)) {
-            // Others learn first: what they coordinate then is not refused here.
+            // Notify peers before refusing writes, so that their in-flight writes do not fail here.
             (Intake::All, Intake::Removals) => Intake::Leaving,
             (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
             (_, next) => next,
@@ -184,7 +182,7 @@ impl Keeper {
             return;
         }
         let (node, why) = (self.current.get(), needs.complaint(room.free));
-        // Also when nothing else has changed: what counts may have.
+        // Update even if the restriction is unchanged, since the figures in the message may differ.
         node.replica().intake().set(next, why.clone());
         if next == self.intake {
             return;
@@ -245,7 +243,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Waits until nobody writes any more, the disk takes writes and there is room.
+    /// Waits until the committer threads have exited, and the disk accepts writes and has free space.
     async fn until_the_disk_writes(&mut self) -> Result<(), StartError> {
         let began = Instant::now();
         loop {
@@ -258,7 +256,7 @@ impl Keeper {
                 .probes
                 .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
-            // Room for deletions is enough: they make more.
+            // Enough space for deletions suffices, since they free more.
             let has_room = self.room().await.is_some_and(|Left { room, needs }| {
                 needs.intake(room.free, Intake::Nothing) != Intake::Nothing
             });
@@ -280,7 +278,7 @@ impl Keeper {
         }
     }
 
-    /// Opens the store again and makes a node over it: `old`, as if it had been killed and started.
+    /// Reopens the store and creates a replacement for the node `old`, as after a crash and restart.
     async fn open_again(&mut self, old: &Node) -> Result<Arc<Node>, StartError> {
         let (config, mut membership) = (self.settings.config(), old.membership());
         let mut last_incarnation = 0;
@@ -304,7 +302,7 @@ impl Keeper {
         Ok(node)
     }
 
-    /// Tells `node` which peers are connected, and makes it the current node.
+    /// Starts `node` with the existing peer links, and makes it the current node.
     async fn introduce(&self, node: Arc<Node>) {
         node.members.keep_membership();
         node.start();
@@ -332,8 +330,8 @@ impl Keeper {
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
             });
         }
-        // A running merge counts twice: in the room that it has taken, and in the room that it needs. A cache lives near
-        // its reserve, and would refuse writes at each merge. Its writers wait for that room instead.
+        // A running compaction counts twice: as space used and as space needed. With eviction the disk stays near its reserve, so
+        // each compaction would refuse writes. Exclude it; writers wait for the space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
         let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
             needs.without_merge()
@@ -355,7 +353,7 @@ impl Keeper {
     }
 }
 
-/// Reopens a store to which `committed` batches with clock notes had been written.
+/// Reopens the store, and checks that it has all batches up to number `committed`.
 fn open(
     config: &Config,
     membership: &Membership,
@@ -364,7 +362,7 @@ fn open(
     let store = open_store(config)?;
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
-            // A disk that fails to sync may drop what it was given before.
+            // After a failed sync, the disk may have lost earlier writes.
             tracing::error!("The store has lost what was committed: this node counts again when others have told it");
             replica.identity().take_actor(ActorId(random()), true).map_err(StartError::because)?;
         }
@@ -380,7 +378,7 @@ fn open(
     }
 }
 
-/// Tells all peers this node's state without waiting for the next ping.
+/// Sends this node's state to all peers without waiting for the next ping.
 fn notify_peers(node: Arc<Node>) {
     tokio::spawn(async move { node.gossip.ping_all().await });
 }

@@ -1,10 +1,9 @@
-//! The thread that notices that the parent process is gone: its end of our standard input closes
-//! then, in whichever way it died. For nodes started with `exit-with-stdin yes`.
+//! `exit-with-stdin yes`: a thread that detects the exit of the parent process, which closes this process's standard input.
 
 use std::io::{self, Read};
 use std::thread;
 
-/// Calls `then` when the standard input has closed. What is written to it is passed over.
+/// Calls `then` when standard input closes. Any input is discarded.
 pub fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name("lifeline".to_owned())
@@ -29,7 +28,7 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn it_waits_for_the_end_of_its_input_and_no_longer() {
+    fn callback_runs_when_the_input_pipe_closes() {
         let (mut reader, writer) = io::pipe().unwrap();
         let (sender, receiver) = mpsc::channel();
         let waiting =

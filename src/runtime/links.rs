@@ -1,7 +1,7 @@
 //! Links to peers: one connection in each direction between any two nodes. The one that this node dialled carries its
 //! requests and their answers; the one it accepted carries the peer's.
 //!
-//! Many requests are in flight on a link; what is ready to go leaves in one write.
+//! Requests are pipelined on a link, and queued ones are sent in a single write.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -36,35 +36,35 @@ use crate::peer::{
 };
 use crate::tls::Stream;
 
-/// Most bytes of requests that may wait for one peer: a peer that does not read is as good as away.
+/// The maximum bytes of queued requests per peer. Further requests fail as if the peer were down.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Most requests to one peer that may await an answer.
+/// The maximum number of outstanding requests per peer.
 const MAX_WAITING: usize = 65_536;
-/// The least number of requests in flight at which abandoned ones are swept out.
+/// The minimum number of outstanding requests at which cancelled ones are purged.
 const LEAST_TO_SWEEP: usize = 1024;
 /// How often a link that changes its connection checks for the last response on the old one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// Pauses between attempts: at first, at most.
+/// The initial and maximum reconnect backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// Bytes that a peer takes in a microsecond, at least, before it gets to the pings behind them.
+/// The assumed minimum rate, in bytes per microsecond, at which a peer reads the data queued ahead of a ping.
 const TAKEN_PER_MICRO: u64 = 4;
 
-/// When a link moves to a better connection: how long requests wait so that they overtake none on the old one, and how long
-/// answers may still come on that.
+/// When a link switches connections: how long new requests wait so as not to overtake old ones, and how long responses are still
+/// read from the old connection.
 const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
-/// How long the outcome of a step waits for the next request, if steps follow each other as closely as this.
+/// How long a commit outcome is delayed to share a write with the next request, if commits are at most this far apart.
 const COMPANY: Duration = Duration::from_millis(2);
 
-/// A connection that both sides trust.
+/// A mutually authenticated connection.
 type Trusted = (Stream, Protection);
 
 type Answer = Result<Response, CallError>;
 
-/// All links that this node dialled.
+/// This node's outgoing links to its peers.
 pub struct Links {
     links: DashMap<NodeId, Arc<Link>>,
-    /// Most bytes of requests that may wait for one peer.
+    /// The maximum bytes of queued requests per peer.
     most_waiting: usize,
 }
 
@@ -86,26 +86,26 @@ struct LinkState {
     /// The features that both nodes have.
     features: u64,
     out: Outbox,
-    /// Whether a batch of changes or questions is among what waits.
+    /// Whether the output buffer contains a batch request.
     has_batch: bool,
-    /// Whether all that waits may wait for [`COMPANY`].
+    /// Whether all buffered requests may be delayed by [`COMPANY`] to share a write with the next one.
     may_wait: bool,
-    /// When the outcome of a step was last sent.
+    /// When a commit outcome was last sent.
     concluded: Option<Instant>,
     last_id: u64,
-    /// The last request that was taken out of the buffer to be written.
+    /// The id of the last request handed to the socket.
     last_taken: u64,
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
-    /// Since when an answer is waited for, and none came.
+    /// When the peer last made progress, if responses are outstanding.
     silent_since: Option<Instant>,
-    /// Until when the peer may be busy with what it was sent last.
+    /// The estimated time by which the peer has read the last write.
     busy_until: Option<Instant>,
-    /// How many may wait before those are thrown out whose callers have left.
+    /// The number of outstanding requests at which cancelled ones are next purged.
     sweep_at: usize,
 }
 
 impl Links {
-    /// No links yet. At most `most_waiting` bytes wait for a peer, if that is less than usual.
+    /// Creates an empty set of links. Each queues up to `most_waiting` bytes, capped at `MAX_WAITING_BYTES`.
     pub fn new(most_waiting: usize) -> Links {
         Links {
             links: DashMap::new(),
@@ -113,7 +113,7 @@ impl Links {
         }
     }
 
-    /// Sends a request; the answer comes when it comes.
+    /// Sends a request and returns a future for the response, without a timeout.
     pub fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
         let Some(link) = self.links.get(&to).map(|link| link.value().clone()) else {
             return ready(Err(CallError::NotSent)).boxed();
@@ -134,14 +134,14 @@ impl Links {
         }
     }
 
-    /// A peer has dialled this node: no pause before it is dialled.
+    /// Skips the reconnect backoff for a peer that has just connected to this node.
     pub fn is_there(&self, id: NodeId) {
         if let Some(link) = self.links.get(&id) {
             link.there.notify_waiters();
         }
     }
 
-    /// Tells a replacement node which peers are connected.
+    /// Reports the connected peers to a node that was recreated after a store failure.
     pub fn introduce(&self, node: &Node) {
         let up = self
             .links
@@ -163,7 +163,7 @@ impl Links {
                 let _ = attempt.wait_for(|tried| *tried).await;
             }
         };
-        // An attempt ends in its own time; this is only said again.
+        // Each attempt has its own timeout; this one is only a safeguard.
         let _ = timeout(FIRST_ATTEMPTS_TIMEOUT, tried).await;
     }
 
@@ -187,8 +187,7 @@ impl Links {
 }
 
 impl LinkState {
-    /// Whether another request may be put on its way: a peer that neither reads nor answers must not cost memory without
-    /// end.
+    /// Returns whether another request may be queued. This bounds the memory used for an unresponsive peer.
     fn has_room(&mut self, most_bytes: usize) -> bool {
         if self.waiting.len() >= self.sweep_at.max(LEAST_TO_SWEEP) {
             self.waiting.retain(|_, sender| !sender.is_closed());
@@ -206,7 +205,7 @@ impl LinkState {
         self.features = peer.map_or(0, |peer| peer.features & FEATURES);
     }
 
-    /// What is ready to be written.
+    /// Removes and returns the next bytes to write.
     fn take(&mut self) -> BytesMut {
         let (out, last) = self.out.take();
         self.has_batch &= !self.out.is_empty();
@@ -214,7 +213,7 @@ impl LinkState {
         out
     }
 
-    /// Whether the peer should have answered something by now.
+    /// Returns whether a response from the peer is overdue.
     fn is_silent(&self) -> bool {
         let late = |since: Instant| since.elapsed() > LINK_SILENCE_TIMEOUT;
         self.silent_since.is_some_and(late)
@@ -287,7 +286,7 @@ impl Link {
         Some(receiver)
     }
 
-    /// Dials again and again, and serves each connection that is made.
+    /// Connects to the peer and serves the link, reconnecting after each failure.
     async fn run(self: Arc<Self>, id: NodeId, current: CurrentNode, introduction: Introduction) {
         let mut pause = RETRY.0;
         let mut said = String::new();
@@ -303,7 +302,7 @@ impl Link {
             let Some(peer) = peer else { return };
             let addr = peer.peer_addr();
             let greeting = introduction.hello(&node).seeking(&peer);
-            // Nobody holds a node for as long as a connection lives: its store may have to be closed.
+            // Do not hold the node for the lifetime of the connection, since its store may have to be closed.
             drop(node);
             let target = Target {
                 id,
@@ -324,14 +323,14 @@ impl Link {
                     self.state.lock().fall();
                     current.get().gossip.broke(id);
                     if began.elapsed() >= RETRY.1 {
-                        // It may be there all the same: only another attempt says.
+                        // The peer may still be up, so reconnect immediately.
                         continue;
                     }
                 }
                 Err(error) if error.kind() == DISMISSED => {
                     return current.get().members.dismiss(&error.to_string());
                 }
-                // The peer will not change its mind by itself: worth a line, once.
+                // A rejection persists until an operator acts, so log it once.
                 Err(error)
                     if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
                         && said != error.to_string() =>
@@ -350,7 +349,7 @@ impl Link {
         }
     }
 
-    /// Carries requests until the link breaks, on better connections as the settings come to want them.
+    /// Serves the link until it breaks, switching connections when the TLS or secret settings change.
     async fn carry_on(
         self: &Arc<Self>,
         mut current: Trusted,
@@ -372,7 +371,7 @@ impl Link {
         }
     }
 
-    /// Carries requests on one connection, until it breaks or has a `successor`.
+    /// Serves one connection until it breaks or `successor` yields a replacement.
     async fn carry(
         self: &Arc<Self>,
         stream: Stream,
@@ -381,7 +380,7 @@ impl Link {
         let (mut reading, mut writing) = tokio::io::split(stream);
         let mut input = BytesMut::new();
         let write = async {
-            // In a set of its own it is polled only when it has something to do, not for each batch.
+            // `FuturesUnordered` polls the future only when it is woken, rather than on every iteration.
             let mut successor = FuturesUnordered::from_iter([successor]);
             let better = loop {
                 tokio::select! {
@@ -389,7 +388,7 @@ impl Link {
                     Some(better) = successor.next() => break better?,
                     () = self.has_requests() => {}
                 }
-                // Tasks that are ready add theirs first. A batch has waited for them already.
+                // Yield so that other ready tasks can add their requests. A batch request has already waited for them.
                 if !self.state.lock().has_batch {
                     yield_now().await;
                 }
@@ -409,7 +408,7 @@ impl Link {
         };
         let ended = tokio::select! {
             biased;
-            // What has arrived while this process stood still is heard first.
+            // Read first, so that responses received while this process was paused prevent a false timeout.
             Err(error) = self.read(&mut reading, &mut input) => Err(error),
             ended = write => ended,
             ended = watch => ended,
@@ -443,7 +442,7 @@ impl Link {
         }
     }
 
-    /// Takes the answers that still come on a former connection, which carried the requests up to `last`.
+    /// Reads the remaining responses from a replaced connection, which carried the requests up to id `last`.
     async fn drain_responses(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
         let _ = timeout(SWITCH.1, self.read(&mut stream, &mut input)).await;
         self.state.lock().waiting.retain(|id, _| *id > last);
@@ -471,7 +470,7 @@ impl Link {
         }
     }
 
-    /// Writes all of it. Whenever there is room for more, the peer has taken some: it is there, though it answers nothing meanwhile.
+    /// Writes all of `out`. Progress shows that the peer is alive, so it resets the response timeout.
     async fn write(&self, writing: &mut WriteHalf<Stream>, out: &[u8]) -> std::io::Result<()> {
         let mut left = out;
         while !left.is_empty() {
@@ -488,7 +487,7 @@ impl Link {
         Ok(())
     }
 
-    /// A connection to the peer was made.
+    /// Marks the link as up, and pings the peer.
     fn begin(&self, node: &Node, id: NodeId) {
         let membership = node.membership();
         node.gossip.met(id);
@@ -497,7 +496,7 @@ impl Link {
         self.tried.send_replace(true);
     }
 
-    /// No link could be made: the peer is away.
+    /// Marks the peer as unreachable after a failed connection attempt.
     fn give_up(&self, node: &Node, id: NodeId) {
         self.state.lock().fall();
         node.gossip.lost(id);
@@ -514,7 +513,7 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Connects to the member. If another one answers, the two only learn where the other is.
+    /// Connects to the member. If a different member responds, the nodes exchange addresses and the call fails.
     async fn connect(&self) -> std::io::Result<Trusted> {
         let dialled = timeout(LINK_CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
         let dialled = dialled.unwrap_or_else(|late| Err(late.into()));
@@ -527,7 +526,7 @@ impl Target<'_> {
         welcome.link_to(self.id).await
     }
 
-    /// Resolves with a connection that is nearer to what the settings want than the `present` one.
+    /// Waits for a new connection that matches the TLS and secret settings better than `present`.
     async fn connect_better(&self, policy: &LinkPolicy, present: &Protection) -> Trusted {
         loop {
             sleep(protection::CHECK_INTERVAL).await;
@@ -549,10 +548,10 @@ pub(super) fn invalid(error: crate::base::codec::DecodeError) -> std::io::Error 
 mod tests {
     use super::*;
 
-    /// A cluster client may notice a death before this node does. A forward still in the buffer must then be safe to
-    /// retry, not UNKNOWN.
+    /// A cluster client may detect a peer's failure before this node does. A forwarded command that was never sent must then be
+    /// safe to retry.
     #[tokio::test]
-    async fn what_is_asked_of_a_peer_that_has_just_ended_and_did_not_leave_is_not_done() {
+    async fn link_failure_reports_buffered_requests_as_not_sent() {
         let link = Link::default();
         link.state.lock().rise(None);
         let written = link

@@ -1,4 +1,4 @@
-//! Handshakes on sockets, both sides.
+//! Both sides of the peer handshake over sockets.
 
 use std::io::{Error, ErrorKind};
 use std::sync::Arc;
@@ -29,46 +29,43 @@ use crate::server::Server;
 use crate::server::readiness::LinkFailures;
 use crate::tls::Stream;
 
-/// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
+/// The maximum size of a handshake message, enough for a thousand members.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
-/// How long the other side may take to say that it is no node.
+/// The timeout for probing an address, and for draining a rejected connection.
 pub const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The kind of error by which a dialler learns that it is no member any more.
+/// The handshake error kind for a connecting node that has been removed from the cluster.
 pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
-/// The kind of error by which it learns that the other side belongs to another cluster.
+/// The handshake error kind for a peer that belongs to another cluster.
 pub const STRANGER: ErrorKind = ErrorKind::Unsupported;
 
-/// The error by which a dialler learns that the other side, which has this id, belongs to no cluster.
+/// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("it has no cluster either")]
 pub struct NoCluster(NodeId);
 
 impl NoCluster {
-    /// The node that has said so, if `error` is this one.
+    /// Returns the peer's id if `error` wraps a [`NoCluster`].
     pub fn sender(error: &Error) -> Option<NodeId> {
         Some(error.get_ref()?.downcast_ref::<NoCluster>()?.0)
     }
 }
 
-/// What a node says of itself on every link.
+/// The identity and settings that this node uses in every handshake.
 #[derive(Clone)]
 pub struct Introduction {
-    /// What its cluster is called.
     pub cluster_name: String,
-    /// What the node is called.
     pub name: String,
-    /// What its links are made with.
+    /// The TLS and secret settings for peer links.
     pub policy: LinkPolicy,
-    /// Whether others took this node for one of theirs.
+    /// Records whether another cluster claims this node as a member.
     pub claims: Claims,
     /// Where failed handshakes are recorded for `status`.
     pub failures: Arc<LinkFailures>,
 }
 
 impl Introduction {
-    /// The introduction of this server's node.
     pub fn of(server: &Server) -> Introduction {
         let config = server.settings().config();
         Introduction {
@@ -83,13 +80,13 @@ impl Introduction {
         }
     }
 
-    /// The hello of a member.
+    /// Returns the handshake parameters of a running member.
     pub fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
         self.hello_as(Some(membership.cluster), membership.members.get(&node.me))
     }
 
-    /// The hello of a process that has no node yet. Without a `cluster` it asks to join one.
+    /// Returns the handshake parameters for use during startup. Without a `cluster`, they request to join one.
     pub fn hello_as(&self, cluster: Option<ClusterId>, member: Option<&Member>) -> Greeting {
         Greeting {
             introduction: self.clone(),
@@ -100,7 +97,7 @@ impl Introduction {
     }
 }
 
-/// An introduction made for one handshake.
+/// The parameters of one outgoing handshake.
 pub struct Greeting {
     introduction: Introduction,
     cluster: Option<ClusterId>,
@@ -120,7 +117,7 @@ impl Greeting {
             .set_refusal(member, why.as_deref());
     }
 
-    /// This greeting, for an address where `peer` is expected.
+    /// Sets the member that is expected at the dialled address.
     pub fn seeking(self, peer: &Member) -> Greeting {
         Greeting {
             seeks: Some((peer.id, peer.name.clone())),
@@ -129,7 +126,7 @@ impl Greeting {
     }
 }
 
-/// What the dialling node gets of a link that both sides trust.
+/// The result of a successful outgoing handshake.
 pub struct Welcome {
     /// Private, so that [`Welcome::link_to`] is the only way to use it.
     stream: Stream,
@@ -137,7 +134,7 @@ pub struct Welcome {
     sender: Option<NodeId>,
     /// The members, as the other side knows them.
     pub membership: Membership,
-    /// See [`HandshakeStep::Welcome`].
+    /// This node's previous incarnation, if the peer knew it as a member. See [`HandshakeStep::Welcome`].
     pub former: Option<u64>,
     /// The users of the cluster, for a node that joins it.
     pub users: Vec<UserRecord>,
@@ -154,7 +151,7 @@ impl Welcome {
     }
 }
 
-/// Asks a node of 0.2.0 who it is. It does not say while its store has failed.
+/// Asks a version 0.2.0 peer for its id. Returns `None` if the peer's store has failed.
 async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
     let mut out = BytesMut::new();
     put_frame(&mut out, 0, |out| {
@@ -169,12 +166,11 @@ async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
     })
 }
 
-/// How long a peer's system may leave what was sent unacknowledged, and how long a link may be idle before it is asked for a sign
-/// of life: this often, so many times.
+/// How long sent data may stay unacknowledged (`TCP_USER_TIMEOUT`). `IDLE` has the keepalive time, interval and retries.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(10);
 const IDLE: (Duration, Duration, u32) = (Duration::from_secs(10), Duration::from_secs(3), 3);
 
-/// Sets a socket up for a link between nodes. Where the system does not know of something it goes without.
+/// Sets the socket options of a peer link, skipping those that the system lacks.
 pub(super) fn tune(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
@@ -185,17 +181,17 @@ pub(super) fn tune(stream: &TcpStream) {
     let _ = socket.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
-    // A backlog stays in the outbox, where a ping can overtake it.
+    // Keep the backlog in user space, where a ping can overtake it.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = socket.set_tcp_notsent_lowat(256 << 10);
 }
 
-/// Ends a link that carries nothing: what it has not sent is dropped, so that it does not arrive when the network is whole again.
+/// Makes closing a stalled connection discard its unsent data, which could otherwise arrive after the network recovers.
 pub(super) fn abandon(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-/// Dials a peer.
+/// Connects to a peer and performs the handshake.
 pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     let policy = &greeting.introduction.policy;
     let connect = || async { TcpStream::connect(addr).await.inspect(tune) };
@@ -214,7 +210,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     };
     match greet(stream, greeting).await {
         Err(error) if NoCluster::sender(&error).is_some() => Err(error),
-        // In TLS 1.3 the dialler learns only now that its certificate is refused.
+        // In TLS 1.3, a rejected client certificate shows only after the TLS handshake. Fall back to plaintext.
         Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
         welcome => welcome,
     }
@@ -234,8 +230,8 @@ fn explain_tls(error: Error) -> Error {
     }
 }
 
-/// Tells a dialler in plain that it and this node differ about TLS: a node that is only hung up on would take this one for
-/// absent, and might found a cluster of its own.
+/// Reports a TLS mismatch to the peer in plaintext. After a bare disconnect, the peer would consider this node down and might
+/// create its own cluster.
 pub async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
     refuse(&mut stream, Objection::Encryption).await;
@@ -345,7 +341,7 @@ pub async fn accept(
     }
     let mut member = hello.member.clone();
     if member.host.is_empty() {
-        // It listens everywhere: others reach it where this node sees it.
+        // The peer listens on a wildcard address, so use the connection's source address.
         member.host = stream
             .socket()?
             .peer_addr()?
@@ -375,7 +371,8 @@ pub async fn accept(
     };
     let membership = node.membership();
     if hello.is_misdirected(&membership, node.me) {
-        // It was admitted all the same, so this node will dial it and tell it of the move.
+        // The peer expected another member here. It was still admitted, so this node will connect to it and report the new
+        // address.
         return Err(refuse(stream, Objection::OtherMember(introduction.name.clone())).await);
     }
     let is_member = membership.members.contains_key(&member.id);
@@ -412,7 +409,7 @@ pub async fn accept(
     }
 }
 
-/// Tells a dialler that this node, `me`, belongs to no cluster.
+/// Accepts a handshake and replies that this node, `me`, belongs to no cluster.
 pub async fn accept_without_cluster(
     stream: &mut Stream,
     me: NodeId,
@@ -421,7 +418,7 @@ pub async fn accept_without_cluster(
     let mut input = BytesMut::new();
     let (hello, said) = receive_hello(stream, &mut input).await?;
     if !hello.checks_identity() {
-        // A node of 0.2.0 would take a refusal for a sign of a cluster.
+        // Close without a reply: version 0.2.0 would interpret a refusal as an existing cluster.
         return Ok(());
     }
     if let Some(why) = hello.objection(&introduction.cluster_name, None) {
@@ -431,7 +428,7 @@ pub async fn accept_without_cluster(
     send(stream, &HandshakeStep::NoCluster(me)).await.map(drop)
 }
 
-/// The dialler's hello, and its bytes.
+/// Reads the peer's `Hello` message, and returns it with its raw bytes.
 async fn receive_hello(
     stream: &mut Stream,
     input: &mut BytesMut,
@@ -443,7 +440,7 @@ async fn receive_hello(
     }
 }
 
-/// Exchanges proofs with the dialler that sent `hello`. Returns the secret that both know.
+/// Runs the mutual challenge-response with the peer that sent `hello`. Returns the shared secret.
 async fn authenticate(
     stream: &mut Stream,
     input: &mut BytesMut,
@@ -463,7 +460,7 @@ async fn authenticate(
     }
 }
 
-/// Sends a step; answers its bytes.
+/// Sends a handshake message and returns its encoded bytes.
 async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Bytes> {
     let mut said = BytesMut::new();
     let mut out = BytesMut::new();
@@ -478,7 +475,7 @@ async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<H
     HandshakeStep::read(receive_frame(stream, input).await?).map_err(invalid)
 }
 
-/// The bytes of the next step.
+/// Reads the body of the next frame.
 async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
     loop {
         if let Some(frame) = take_frame(input).map_err(invalid)? {

@@ -1,10 +1,10 @@
-//! A node as a process: threads, sockets, signals, and the order in which things begin and end.
+//! The node's process: threads, sockets, signals, and the order of startup and shutdown.
 //!
 //! ```text
-//! begin: listeners (a port in use is said first) → pid file → clients are told to wait → store → identity, members (or join)
-//!        → rows → committer threads → links → node → Redis' files → clients are served → supervisor is told
-//! end:   others coordinate, and clients go to them → node's loops → clocks written → committer drained and synced
-//!        → mark says "in order"
+//! startup:  bind ports → pid file → reply LOADING → open store → identity, members (or join) → load rows
+//!           → committer threads → peer links → node → load Redis' files → serve clients → notify supervisor
+//! shutdown: hand coordination and clients to peers → stop background loops → write clocks
+//!           → drain and sync committer → write clean-shutdown marker
 //! ```
 
 mod assertions;
@@ -75,12 +75,12 @@ use crate::storage::{
 /// The key in [`Space::Node`] under which the node's id is stored.
 const NODE_ID_KEY: &[u8] = b"id";
 
-/// Threads for work that blocks (scans, pages of a sync, clean-ups); what is more waits for its turn.
+/// The maximum number of threads for blocking work, such as scans, anti-entropy and cleanup.
 const BLOCKING_THREADS: usize = 32;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Why a node did not start, or stopped without being told to: one line for people.
+/// A one-line message on why a node failed to start or stopped unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartError(pub String);
 
@@ -98,7 +98,7 @@ impl StartError {
     }
 }
 
-/// Runs a node until it is told to stop.
+/// Runs a node until shutdown.
 pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError> {
     let config = settings.config();
     tracing::info!(
@@ -123,7 +123,7 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
         crate::base::version::announce_7_2();
     }
     lower_maxclients(&settings);
-    // Shared, so that a signal during the first attempt ends the second.
+    // Shared by both start attempts, so that a signal during the first also stops the second.
     let stop = Arc::new(Notify::new());
     match attempt(settings.clone(), stop.clone(), importer) {
         Err(error) if healing::is_start_repeated(&config) => {
@@ -149,9 +149,9 @@ fn attempt(
         .build()
         .map_err(StartError::because)?;
     let ended = runtime.block_on(serve(settings, renames, stop, importer));
-    // Whatever still runs on these threads has nothing left to say.
+    // The runtime's remaining tasks can be abandoned.
     if healing::is_start_repeated(&config) {
-        // The next attempt needs the ports.
+        // Wait for the ports to be released before the next start attempt.
         runtime.shutdown_timeout(COMMITTER_STOP_TIMEOUT);
     } else {
         runtime.shutdown_background();
@@ -179,11 +179,10 @@ fn lower_maxclients(settings: &Settings) {
     }
 }
 
-/// Half of the cores. The other half is for flushes, compactions, syncs and other processes. Fewer
-/// are faster, too: a waiting task commits for all that are ready, so the more tasks share a thread
-/// the larger is a batch, and none has to be woken on another core.
+/// Returns the default number of I/O threads: half the cores, leaving the rest for flushes, compactions, syncs and other
+/// processes. Fewer threads also give larger group commits and fewer cross-core wakeups.
 ///
-/// On two cores a second thread serves pipelines faster, but single commands take more CPU and have a longer tail.
+/// On two cores, a second thread speeds up pipelines, but raises the CPU use and tail latency of single commands.
 fn io_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
@@ -197,7 +196,7 @@ async fn serve(
     let config = settings.config();
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
-    // The Unix socket and the file with the process id may lie in it.
+    // Create the data directory first, since it may hold the Unix socket and the pid file.
     std::fs::create_dir_all(&config.dir).map_err(|error| {
         let dir = config.dir.display();
         StartError(format!("{dir}: {error}; set 'dir' to a writable directory"))
@@ -266,7 +265,7 @@ async fn serve(
         () = stop.notified() => return Ok(end(&node, open)?),
         why = node.members.dismissed() => return Ok(end_dismissed(&node, open, why)?),
         claim = introduction.claimed(&current) => return Err(match load {
-            // All its keys are from the file, which stays.
+            // The store can be discarded: all its keys came from the Redis file, which is kept.
             Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
             None => end_claimed(&node, open, &config, claim)?,
         }),
@@ -307,7 +306,7 @@ async fn serve(
     if !matches!(ended, Some(Ended::Lost(_))) {
         tokio::select! {
             biased;
-            // Told twice, it does not wait for clients to leave.
+            // A second stop request skips waiting for clients to leave.
             () = stop.notified() => {}
             () = server.handover().hand_over() => {}
         }
@@ -318,7 +317,8 @@ async fn serve(
         Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_store(), why)?,
         Some(Ended::Lost(error)) => return Err(error.into()),
     }
-    // A client that sees its connection end may start the next node. The threads that run timers may be stuck in a script.
+    // Release the ports before clients disconnect, since a client may then restart the node. The timeout uses a blocking thread,
+    // as a script may block Tokio's timers.
     tokio::select! {
         biased;
         () = listeners.close() => {}
@@ -327,9 +327,8 @@ async fn serve(
     Ok(())
 }
 
-/// Learns which members are live and ready before a client is served: a node that knows nobody yet
-/// would take the others for dead and itself for every key's coordinator. And lets those who are
-/// there learn of this node.
+/// Exchanges liveness and readiness with the other members before serving clients. Otherwise this node would consider them dead
+/// and coordinate every key itself.
 async fn discover_peers(
     current: &CurrentNode,
     links: &Links,
@@ -359,7 +358,7 @@ async fn discover_peers(
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
-/// Everything is on the disk, and the mark says so, when this returns.
+/// Stops the node, syncs all data and writes the clean-shutdown marker.
 fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
@@ -387,8 +386,7 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Stops a node that is no member any more, and must not start again as one. One that was told to
-/// leave did as it was told.
+/// Stops a node that has ceased to be a member. Returns an error unless it left on request.
 fn end_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartError> {
     end(node, open)?;
     if node.members.has_left() {
@@ -398,7 +396,7 @@ fn end_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartE
     Err(StartError(why))
 }
 
-/// Rings `stop` on SIGTERM, on SIGINT, and, for a child of `redynamo local`, when its parent is gone.
+/// Notifies `stop` on SIGTERM, on SIGINT and, with `exit-with-stdin`, when standard input closes.
 fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartError> {
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut signals = signal(kind).map_err(StartError::because)?;
@@ -410,8 +408,7 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
             }
         });
     }
-    // Closing the node's terminal, or rotating its log, must not stop it. There is nothing to open
-    // anew: the log file is opened for each line.
+    // Ignore SIGHUP from a closed terminal or log rotation. The log file is reopened for each line anyway.
     let mut hangups = signal(SignalKind::hangup()).map_err(StartError::because)?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {
@@ -500,7 +497,7 @@ fn replica_over(
     })
 }
 
-/// The committer's two threads: one commits, one syncs and tends the store.
+/// Starts the committer's threads: one for commits, and one for syncs and store maintenance.
 fn start_committing(committer: &Committer) -> Result<Vec<JoinHandle<()>>, StartError> {
     committer.let_waiters_lead();
     let (commits, syncs) = (committer.clone(), committer.clone());
@@ -516,7 +513,7 @@ fn start_committing(committer: &Committer) -> Result<Vec<JoinHandle<()>>, StartE
     ])
 }
 
-/// This node, as it introduces itself.
+/// This node's own membership record.
 struct Whoami {
     member: Member,
 }
@@ -543,7 +540,7 @@ impl Whoami {
         };
         let member = Member {
             id,
-            // Later starts are later, as far as this machine's clock goes; nothing but descriptions hangs on it.
+            // The start time orders this node's membership records. Nothing else depends on it increasing.
             incarnation: wall_ms(),
             name: config.node_name.clone(),
             host: sockets::announced_host(config),
@@ -577,20 +574,20 @@ fn keep_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
         .map_err(StartError::because)
 }
 
-/// The members, and which of them this node is.
+/// The cluster membership and this node's identity, as determined at startup.
 struct Joined {
     membership: Membership,
     me: NodeId,
-    /// The incarnation of the life before, as far as this node's disk knows; 0 if there was none.
+    /// The previous incarnation stored on disk; 0 if there is none, and `u64::MAX` after joining with an empty directory.
     last_incarnation: u64,
-    /// The cluster knew this node, or one in whose place it comes, and its directory is empty.
+    /// Whether the node rejoins as an existing member, but with an empty directory.
     returning: bool,
-    /// This node has made the cluster just now, and others may be reached from here.
+    /// Whether this node has just created the cluster, and must wait in case an existing cluster claims it as a member.
     founded: bool,
     load: Option<FirstLoad>,
 }
 
-/// The members: as stored, as told by the cluster that this node joins, or this node alone.
+/// Loads the stored membership, or else joins or creates a cluster.
 async fn members(
     store: &dyn Store,
     config: &Config,
@@ -687,7 +684,7 @@ async fn members(
     })
 }
 
-/// A member that is by itself may have been told meanwhile to join another cluster, or been claimed by one.
+/// Checks whether a node without peers is configured to join another cluster, or was claimed by one.
 async fn check_alone(
     store: &dyn Store,
     config: &Config,
@@ -713,7 +710,7 @@ async fn check_alone(
     Err(Halt::Failed(founding::two_truths(config, &claim, "data")))
 }
 
-/// A node whose directory is empty comes back as the member of its name, if the cluster let it join in that place.
+/// Takes over the id of the member with this node's name, if the cluster admitted this empty node in its place.
 fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Member, StartError> {
     match membership.named(&me.name) {
         Some(former) if !membership.members.contains_key(&me.id) => {
@@ -731,8 +728,7 @@ fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Membe
     }
 }
 
-/// Puts this node's description as of this start in the place of former ones: it is later than all of them, also where
-/// the clock was set back meanwhile.
+/// Replaces this node's membership record with one of a higher incarnation, even if the clock was set back.
 fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError> {
     let former = membership.members.get(&me.id);
     if former.is_some_and(|former| !former.is_present()) {

@@ -1,5 +1,5 @@
-//! Frames that wait to be written to a peer. They leave in batches of a bounded size, and a ping or its answer goes before
-//! all batches that wait: a node must not be taken for dead because it was given much to do.
+//! The output queue of a peer connection. Frames are written in bounded batches. Pings and their responses skip the queue, so
+//! that a busy node is not considered dead.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ const BATCH_BYTES: usize = 128 << 10;
 #[derive(Default)]
 pub(super) struct Outbox {
     urgent: BytesMut,
-    /// Each with the id of its last frame.
+    /// Full batches, each with the id of its last frame.
     closed: VecDeque<(BytesMut, u64)>,
     closed_bytes: usize,
     open: (BytesMut, u64),
@@ -34,7 +34,7 @@ impl Outbox {
         }
     }
 
-    /// What is to be written next, and the id of its last frame; 0 for frames that went ahead.
+    /// Removes the next batch to write, with the id of its last frame (0 for urgent frames).
     pub fn take(&mut self) -> (BytesMut, u64) {
         if !self.urgent.is_empty() {
             return (std::mem::take(&mut self.urgent), 0);
@@ -45,7 +45,7 @@ impl Outbox {
             .unwrap_or_else(|| std::mem::take(&mut self.open))
     }
 
-    /// The bytes that wait.
+    /// Returns the number of queued bytes.
     pub fn len(&self) -> usize {
         self.urgent.len() + self.closed_bytes + self.open.0.len()
     }
@@ -63,7 +63,7 @@ mod tests {
     use crate::peer::frame::take_frame;
 
     #[test]
-    fn an_urgent_frame_overtakes_a_backlog_and_nothing_else() {
+    fn urgent_frame_skips_the_queue_only_when_there_is_a_backlog() {
         let order = |size: usize| {
             let (mut outbox, mut wire) = (Outbox::default(), BytesMut::new());
             (1..=4).for_each(|id| outbox.push(id, id == 3, |out| out.put_bytes(0, size)));

@@ -1,5 +1,5 @@
-//! Serving peers: connections that they dialled. Requests take effect in the order they arrive; answers leave as they are
-//! ready, many in one write.
+//! Serves incoming peer connections. Requests take effect in arrival order. Responses are sent as they become ready, several per
+//! write.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,16 +28,16 @@ use crate::peer::frame::take_frame;
 use crate::peer::{Request, Response};
 use crate::tls::{Party, Refused, Stream};
 
-/// Strangers that may introduce themselves at once; others wait in the listener's queue.
+/// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
 const MAX_HANDSHAKES: usize = 64;
-/// Most bytes of answers that may wait for one peer: one that does not read is asked no further.
+/// The maximum bytes of queued responses per peer. Above it, the peer's requests are not read.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-/// Answers on their way to a peer.
+/// The queued responses for one peer.
 #[derive(Default)]
 struct Answers {
     out: Mutex<Outbox>,
-    /// Whether one is the reply to a command.
+    /// Whether the queue contains the reply to a forwarded command.
     forwarded: AtomicBool,
     /// Notified when there is something to write.
     bell: Notify,
@@ -60,7 +60,7 @@ impl Answers {
         }
     }
 
-    /// Waits while the peer leaves too much unread.
+    /// Waits until the queued responses are within their size limit.
     async fn keep_up(&self) {
         while self.out.lock().len() > MAX_ANSWER_BYTES.min(HEADROOM.limit() / 64) {
             self.written.notified().await;
@@ -96,7 +96,7 @@ pub async fn accept_peers(
     }
 }
 
-/// Tells every node that dials that this one, `me`, belongs to no cluster.
+/// Replies to every incoming handshake that this node, `me`, belongs to no cluster.
 pub async fn answer_without_cluster(
     listeners: &[TcpListener],
     me: NodeId,
@@ -113,7 +113,7 @@ pub async fn answer_without_cluster(
             };
             if let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, answer).await {
                 tracing::debug!(%error, "a peer's connection ended");
-                // A listener that keeps failing must not keep the thread busy.
+                // Avoid a busy loop if accepting keeps failing.
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         });
@@ -121,8 +121,7 @@ pub async fn answer_without_cluster(
     std::future::pending().await
 }
 
-/// The TLS handshake, as `tls-cluster` wants it. A node that is refused dials again and again, so the log names each
-/// reason once a minute.
+/// Accepts TLS according to `tls-cluster`. Rejected peers keep retrying, so a repeated error is logged once a minute.
 async fn secure(socket: TcpStream, policy: &LinkPolicy) -> std::io::Result<Stream> {
     static LOGGED: Mutex<Option<(String, Instant)>> = Mutex::new(None);
     let from = socket.peer_addr()?;
@@ -176,7 +175,7 @@ async fn serve(
             let (out, _) = answers.out.lock().take();
             if out.is_empty() {
                 answers.bell.notified().await;
-                // Forwarded commands that are ready add their answers first.
+                // Yield so that other finished forwarded commands can add their replies to this write.
                 if answers.forwarded.swap(false, Ordering::Relaxed) {
                     yield_now().await;
                 }
@@ -193,7 +192,7 @@ async fn serve(
         loop {
             while let Some(frame) = take_frame(&mut input).map_err(invalid)? {
                 let request = Request::read(frame.body).map_err(invalid)?;
-                // Nobody holds a node for as long as a connection lives: its store may have to be closed.
+                // Get the node per request instead of holding it, since its store may have to be closed.
                 let node = current.get();
                 node.replica().keep_up().await;
                 answers.keep_up().await;

@@ -4,12 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The file; removed when this is dropped, if it still holds this process' id.
+/// The pid file. It is removed on drop if it still contains this process's id.
 #[derive(Debug)]
 pub struct PidFile(PathBuf);
 
 impl PidFile {
-    /// Writes the file, over one that a former process left behind.
+    /// Writes the pid file, overwriting a stale one.
     pub fn write(path: &Path) -> Option<PidFile> {
         match fs::write(path, content()) {
             Ok(()) => Some(PidFile(path.to_owned())),
@@ -23,7 +23,7 @@ impl PidFile {
 
 impl Drop for PidFile {
     fn drop(&mut self) {
-        // A process that was started meanwhile may have written its own.
+        // Another process may have overwritten the file with its own id.
         if fs::read_to_string(&self.0).is_ok_and(|found| found == content())
             && let Err(error) = fs::remove_file(&self.0)
         {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_there_as_long_as_it_is_held() {
+    fn pid_file_is_written_and_removed_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.pid");
         fs::write(&path, "1\nand more\n").unwrap();
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_another_process_stays() {
+    fn pid_file_of_another_process_is_not_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.pid");
         let held = PidFile::write(&path).unwrap();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_cannot_be_written_is_done_without() {
+    fn unwritable_pid_file_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
         assert!(PidFile::write(&dir.path().join("missing/x.pid")).is_none());
     }

@@ -1,7 +1,7 @@
-//! How a link between nodes is protected, and whether the settings still want it so.
+//! The encryption and authentication of peer links, checked against the current settings.
 //!
-//! `tls-cluster` and the secret change while nodes run. The side that dialled then makes a better connection before it
-//! leaves the old one; the side that accepted ends a connection that no longer counts, after time enough for that.
+//! `tls-cluster` and the secret can change at run time. The connecting side then opens a new connection before closing the old
+//! one. The accepting side closes a non-compliant connection after a grace period.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -14,19 +14,18 @@ use crate::config::{Requirement, Secret, Settings};
 use crate::peer::handshake::LinkSecret;
 use crate::tls::Tls;
 
-/// How often a link is compared with the settings.
+/// How often a link is checked against the TLS and secret settings.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a link was made with.
+/// The encryption and secret that a peer connection uses.
 #[derive(Clone, PartialEq)]
 pub struct Protection {
-    /// Whether it is encrypted.
     pub tls: bool,
-    /// The secret that both sides proved.
+    /// The secret with which both sides authenticated.
     pub secret: LinkSecret,
 }
 
-/// What links are to be made with.
+/// The TLS and secret settings for peer links.
 #[derive(Clone)]
 pub struct LinkPolicy {
     pub settings: Arc<Settings>,
@@ -34,12 +33,12 @@ pub struct LinkPolicy {
 }
 
 impl LinkPolicy {
-    /// `tls-cluster`.
+    /// Returns the value of `tls-cluster`.
     pub fn encryption(&self) -> Requirement {
         self.settings.config().tls.cluster
     }
 
-    /// The secret that this node proves to those that dial it.
+    /// Returns the secret used to authenticate incoming peer connections.
     pub fn secret(&self) -> LinkSecret {
         LinkSecret::derive(
             self.settings
@@ -51,7 +50,7 @@ impl LinkPolicy {
         )
     }
 
-    /// All secrets that count.
+    /// Returns the accepted secrets: the alternate one, if set, and the primary one.
     pub fn secrets(&self) -> Vec<LinkSecret> {
         let config = self.settings.config();
         let alternate = config
@@ -61,12 +60,12 @@ impl LinkPolicy {
         alternate.chain([self.secret()]).collect()
     }
 
-    /// Whether no other connection could be a better one.
+    /// Returns whether `link` already uses the preferred encryption and the primary secret.
     pub fn prefers(&self, link: &Protection) -> bool {
         (link.tls || self.encryption() == Requirement::No) && link.secret == self.secret()
     }
 
-    /// Resolves, with the reason, a while after a link has ceased to count.
+    /// Resolves with an error once the settings have disallowed `link` for the grace period.
     pub async fn revokes(&self, link: &Protection) -> io::Error {
         let counts = || {
             (link.tls || self.encryption() != Requirement::Yes)

@@ -13,11 +13,11 @@ const TICK: Duration = Duration::from_millis(250);
 /// How long the outcome of the previous job stays in `DYNAMO.BACKUP`, for clients that poll it.
 const STATUS_STAYS_MS: u64 = 1000;
 const RETRY_SECONDS: u64 = 60;
-/// How late a backup may begin. A restore applies the deletions that any file has seen, so one file that is hours late
-/// would take keys out of the whole backup.
+/// The maximum delay of a scheduled backup. A restore applies the deletions seen by any node's file, so a much later file would
+/// remove keys from the whole backup.
 const LATEST_SECONDS: u64 = 300;
 
-/// Runs for as long as the node does.
+/// Starts each scheduled backup when it is due.
 pub(super) async fn run(server: Arc<Server>) {
     let mut attempts = Attempts::since(wall_ms() / 1000);
     loop {
@@ -47,9 +47,9 @@ pub(super) async fn run(server: Arc<Server>) {
     }
 }
 
-/// Decides when to make an attempt. Times are seconds since the Unix epoch.
+/// Decides when to start or retry a scheduled backup. Times are Unix seconds.
 struct Attempts {
-    /// Scheduled times up to this one have had their first attempt, or came before the schedule was followed.
+    /// Backups due up to this time have been attempted, or were due before the schedule took effect.
     handled: u64,
     /// When the latest attempt began.
     latest: Option<u64>,
@@ -63,7 +63,7 @@ impl Attempts {
         }
     }
 
-    /// Whether to begin the backup that was last `due`.
+    /// Returns whether to start or retry the backup scheduled for `due`.
     fn begin(&mut self, due: u64, now: u64, failed: bool) -> bool {
         if self.handled > now + LATEST_SECONDS {
             // The clock was far ahead and has been corrected.

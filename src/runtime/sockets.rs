@@ -1,4 +1,4 @@
-//! Listening sockets: bound before anything else, so that a port in use is the first thing that is said.
+//! The listening sockets. They are bound first, so that a port conflict is reported early.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Listeners {
             serving: Vec::new(),
             peers: bind_all(&config.peer_bind, peer_port, backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {
-                // Nobody asked for this port, and Sentinel of Redis has the same one if nobody says otherwise.
+                // A conflict on the default admin port is not fatal, since Redis Sentinel has the same default.
                 Err(error) if !config.needs_admin_port => {
                     let url = config.metrics_url().unwrap_or_default();
                     tracing::warn!(
@@ -59,7 +59,8 @@ impl Listeners {
         })
     }
 
-    /// Adds the Unix socket, if one is set. A node that has a port starts without it if need be: 0.2.0 ignored the setting.
+    /// Binds the Unix socket, if configured. A failure is not fatal if the node has a TCP port, because version 0.2.0 ignored the
+    /// setting.
     pub fn bind_unix(&mut self, config: &Config) -> Result<Option<SocketFile>, StartError> {
         let Some(path) = &config.unix_socket else {
             return Ok(None);
@@ -82,12 +83,11 @@ impl Listeners {
         }
     }
 
-    /// The sockets for peers, until they are served.
+    /// Returns the peer listeners; empty after `serve_peers`.
     pub fn peers(&self) -> &[TcpListener] {
         &self.peers
     }
 
-    /// Serves peers.
     pub fn serve_peers(
         &mut self,
         current: &CurrentNode,
@@ -112,7 +112,7 @@ impl Listeners {
         }
     }
 
-    /// Serves everyone else.
+    /// Starts accepting client and admin connections.
     pub fn serve(&mut self, server: &Arc<Server>) {
         for listener in self.admin.drain(..) {
             self.serving
@@ -137,7 +137,7 @@ fn bind_all(
     for bind in hosts {
         match bind_one(&bind.host, port, backlog) {
             Ok(listener) => listeners.push(listener),
-            // Redis' own rule: a dash before an address that this machine does not have passes it over.
+            // As in Redis, an unavailable address is skipped if it has a `-` prefix.
             Err(error) if bind.optional && !is_in_use(&error) => {
                 tracing::debug!("not listening on {}:{port}: {error}", bind.host);
             }
@@ -185,7 +185,8 @@ fn is_in_use(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::AddrInUse
 }
 
-/// The address that others are told: as announced, else the first that is one; empty for "the one you see".
+/// Returns the host announced to peers: the configured one, or else the first non-wildcard bind address. If empty, peers use the
+/// connection's source address.
 pub fn announced_host(config: &Config) -> String {
     let concrete = config
         .peer_bind

@@ -1,6 +1,5 @@
-//! Tells the supervisor that the node is ready: systemd, over the datagram socket that
-//! `NOTIFY_SOCKET` names (sd_notify(3)), or the command that sent it into the background.
-//! Deliberately absent: watchdogs, and upstart.
+//! Reports readiness to systemd through `NOTIFY_SOCKET` (sd_notify(3)), or to the parent of a daemonized node. Watchdogs and
+//! upstart are not supported.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -12,25 +11,24 @@ use crate::config::Supervised;
 /// The variable in which systemd names its socket: a path, or `@` and an abstract name.
 pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// The variable that tells a node that it was sent into the background, and that its standard error is listened to.
+/// The environment variable that marks a daemonized child, whose parent reads its standard error.
 pub const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
 
-/// What is said there when clients are served.
+/// The line that a daemonized node writes to standard error when it is ready.
 pub const READY: &str = "ready";
 
-/// A supervisor, or nobody.
+/// The recipient of readiness notifications.
 #[derive(Debug)]
 pub enum Supervisor {
-    /// Nobody wants to know.
     Nobody,
-    /// systemd, or who speaks as it does.
+    /// systemd, or a compatible supervisor.
     Systemd(SocketAddr),
-    /// The command that sent this process into the background.
+    /// The parent process of a daemonized node.
     Starter,
 }
 
 impl Supervisor {
-    /// The one that the settings ask for and the environment names.
+    /// Detects the supervisor from the `supervised` setting and the environment.
     pub fn find(supervised: Supervised) -> Supervisor {
         match Supervisor::of(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
             Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => {
@@ -40,7 +38,7 @@ impl Supervisor {
         }
     }
 
-    /// The one that the settings ask for and that `socket`, the value of [`SOCKET_VARIABLE`], leads to.
+    /// Selects the supervisor from the `supervised` setting and `socket`, the value of [`SOCKET_VARIABLE`].
     fn of(supervised: Supervised, socket: Option<&OsStr>) -> Supervisor {
         match (supervised, socket) {
             (Supervised::Systemd | Supervised::Auto, Some(socket)) => {
@@ -54,7 +52,6 @@ impl Supervisor {
         }
     }
 
-    /// Whether it is systemd, which keeps the processes that it starts.
     pub fn is_systemd(&self) -> bool {
         matches!(self, Supervisor::Systemd(_))
     }
@@ -62,7 +59,7 @@ impl Supervisor {
     /// Reports that the node serves clients.
     pub fn ready(&self) {
         if let Supervisor::Starter = self {
-            // It may have waited long enough.
+            // The parent may have timed out and closed the pipe.
             let _ = writeln!(io::stderr(), "{READY}");
         }
         self.notify("READY=1\nSTATUS=Ready to accept connections\n");
@@ -121,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_hears_when_the_node_is_ready_and_when_it_stops() {
+    fn systemd_is_notified_of_readiness_and_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
@@ -136,7 +133,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn its_socket_may_have_an_abstract_name() {
+    fn systemd_notify_socket_may_have_an_abstract_name() {
         let name = format!("redynamo-test-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&abstract_address(name.as_bytes()).unwrap()).unwrap();
         Supervisor::of(Supervised::Systemd, Some(OsStr::new(&format!("@{name}")))).ready();
@@ -144,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_who_did_not_ask() {
+    fn systemd_notification_requires_both_the_setting_and_a_socket() {
         let path = OsStr::new("/run/notify");
         assert!(Supervisor::of(Supervised::Systemd, Some(path)).is_systemd());
         let cases = [
@@ -162,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_supervisor_that_is_gone_is_no_trouble() {
+    fn notifying_a_missing_supervisor_socket_does_not_panic() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gone");
         Supervisor::of(Supervised::Systemd, Some(path.as_os_str())).ready();

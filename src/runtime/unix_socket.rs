@@ -31,7 +31,7 @@ impl SocketFile {
             path: path.to_owned(),
             inode: fs::metadata(path)?.ino(),
         };
-        // Before `listen`, so that no client connects under the former permissions.
+        // Set the permissions before `listen`, so that no client can connect under the default ones.
         if let Some(mode) = mode {
             fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
@@ -43,7 +43,7 @@ impl SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
-            // If it stays, the next start removes it.
+            // If this fails, the next start removes the file.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -55,7 +55,8 @@ fn new_socket() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Redis removes whatever is there. But during a move from Redis, that is the socket of the server which still has the data.
+/// Returns whether `path` is a stale socket. Unlike Redis, the node keeps a live one, which during a migration may belong to the
+/// source server.
 fn is_left_over(path: &Path, address: &SockAddr) -> io::Result<bool> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;

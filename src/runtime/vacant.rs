@@ -1,6 +1,5 @@
-//! The placeholder behind the server while this process has no node yet: one without data, in
-//! memory and by itself. It is never asked for a key, see [`crate::server::starting`]; a client
-//! that asks what the server is and how it does gets a true answer.
+//! An empty in-memory node that backs the server during startup, so that status commands work. It never serves keys; see
+//! [`crate::server::starting`].
 
 use std::sync::Arc;
 

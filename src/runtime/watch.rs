@@ -1,19 +1,18 @@
-//! What the keeper concludes from what it sees: whether commits stand still, and how much may be taken in for the room
-//! that is left. No clock, no disk: time and numbers are arguments.
+//! Pure logic that detects stalled commits and decides which writes to accept for the free disk space.
 //!
-//! There are two bounds because deletions need space before they free any. A node that is short of space stops
-//! coordinating but still counts for reads, which would otherwise end when all disks fill together. It resumes with a
-//! quarter more than the bound.
+//! Deletions have a lower free-space threshold than other writes, but need one since they use space before freeing it. A node
+//! that is low on space stops coordinating but still counts for reads, which would otherwise fail when all disks fill. It resumes
+//! with a margin of a quarter of the reserve.
 
 use std::time::Duration;
 
 use crate::replica::Intake;
 use crate::storage::StoreUsage;
 
-/// The most that one look may add to a standstill: a process that was stopped for a minute has not hung for a minute.
+/// The most that one check adds to the stall time, so that a suspended process is not considered hung.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(1);
 
-/// Watches a number that should follow another.
+/// Measures how long a progress counter has been stuck behind its target.
 #[derive(Debug, Default)]
 pub struct Watchdog {
     reached: u64,
@@ -40,7 +39,7 @@ impl Watchdog {
     }
 }
 
-/// `disk-free-min` as it is if nobody sets it. Of a small disk an eighth is enough then.
+/// The default of `disk-free-min`. With this value, the reserve is capped at an eighth of the disk.
 const USUAL_LEAST: u64 = 64 << 20;
 
 /// The free disk space that is required, by purpose.
@@ -51,16 +50,16 @@ pub struct DiskNeeds {
     /// The effective reserve. Only work that frees space may use it: deletions the first half,
     /// compactions and flushes all of it.
     least: u64,
-    /// For rows that are not in tables yet.
+    /// The space needed to flush the memtables.
     unwritten: u64,
-    /// For the next merge.
+    /// The space needed for the next compaction.
     merging: u64,
-    /// The store can take no more until that merge is done.
+    /// Whether the store cannot accept writes until the next compaction finishes.
     is_congested: bool,
 }
 
 impl DiskNeeds {
-    /// Of a store that is used so, on a disk of `size` bytes.
+    /// Computes the requirements from `disk-free-min` (`set`), the disk's `size` and the store's `usage`.
     pub fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
         let least = if set == USUAL_LEAST {
             set.min(size / 8)
@@ -76,7 +75,7 @@ impl DiskNeeds {
         }
     }
 
-    /// Bytes below which nothing but deletions is taken in; 0 if that does not matter.
+    /// Returns the free space below which only deletions are accepted; 0 if there is no limit.
     pub fn all(&self) -> u64 {
         match self.least {
             0 => 0,
@@ -86,14 +85,14 @@ impl DiskNeeds {
         }
     }
 
-    /// Bytes with which all changes are accepted again, and the store has room for its work.
+    /// Returns the free space needed to accept all writes again, including space for flushes and compaction.
     pub fn to_resume(self) -> u64 {
         [self.least / 4, self.unwritten, self.merging]
             .into_iter()
             .fold(self.least, u64::saturating_add)
     }
 
-    /// The needs apart from the next merge.
+    /// Returns the requirements without the next compaction.
     pub fn without_merge(self) -> DiskNeeds {
         DiskNeeds { merging: 0, ..self }
     }
@@ -111,18 +110,17 @@ impl DiskNeeds {
         }
     }
 
-    /// Whether so little is to spare that writers may use it up in a moment.
+    /// Returns whether free space is close enough to the threshold for writers to reach it at any moment.
     pub fn is_tight(&self, free: u64) -> bool {
         self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
     }
 
-    /// Whether writes have taken so much of the reserve that they must end now, even if some peers
-    /// have not heard of it yet.
+    /// Returns whether half the reserve is used, so writes must stop without waiting for peers to be notified.
     pub fn is_urgent(&self, free: u64) -> bool {
         free < self.all().saturating_sub(self.least / 2)
     }
 
-    /// Why less is taken in.
+    /// Returns the message that explains why writes are restricted.
     pub fn complaint(&self, free: u64) -> String {
         if self.is_congested {
             return format!(
@@ -151,7 +149,7 @@ impl DiskNeeds {
     }
 }
 
-/// Bytes for people.
+/// Formats a byte count in megabytes.
 pub fn mb(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
 }
@@ -165,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_is_counted_while_there_is_something_to_do_and_nothing_is_done() {
+    fn stall_time_grows_only_while_pending_work_makes_no_progress() {
         let mut dog = Watchdog::default();
         assert_eq!(
             dog.check(ms(0), 5, 3),
@@ -194,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_was_stopped_has_not_hung_for_so_long() {
+    fn process_suspension_adds_at_most_one_second_of_stall_time() {
         let mut dog = Watchdog::default();
         dog.check(ms(0), 5, 3);
         assert_eq!(dog.check(ms(600_000), 5, 3), MAX_CHECK_GAP);
@@ -204,7 +202,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn less_room_takes_in_less_and_more_is_taken_in_only_with_some_to_spare() {
+    fn low_disk_space_restricts_writes_with_hysteresis() {
         use Intake::{All, Leaving, Nothing, Removals};
         let needs = DiskNeeds::of(
             800,
@@ -254,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_congested_store_takes_nothing_in_whatever_reserve_is_set() {
+    fn compaction_backlog_blocks_writes_regardless_of_the_disk_reserve() {
         let usage = StoreUsage {
             merge_bytes: 90 * MIB,
             is_congested: true,
@@ -269,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_tight_before_the_reserve_is_touched_and_urgent_when_half_of_it_is_gone() {
+    fn disk_space_is_tight_near_the_reserve_and_urgent_below_half_of_it() {
         let needs = DiskNeeds::of(
             12 * MIB,
             100 * MIB,
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_names_what_is_set_and_what_counts() {
+    fn low_disk_message_states_the_configured_and_effective_reserve() {
         let usage = StoreUsage {
             memtable_bytes: MIB,
             merge_bytes: 2 * MIB,

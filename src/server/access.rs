@@ -13,10 +13,10 @@ use crate::replication::access::Access;
 use crate::storage::{StoreError, Ticket};
 
 impl Server {
-    /// Whether a client may make a call in a database now.
+    /// Checks that the client may run this command in `db`.
     ///
     /// # Errors
-    /// What it is told instead.
+    /// The error reply for the client.
     pub(super) fn admits(
         &self,
         session: &mut Session,
@@ -37,7 +37,8 @@ impl Server {
         })
     }
 
-    /// Brings a session up to date with its user. It closes if that is gone, or has lost a channel that it listens to.
+    /// Applies changes of the ACL user to a session. The session closes if the user was deleted or lost access to a subscribed
+    /// channel.
     #[inline]
     pub(super) fn refresh(&self, session: &mut Session) {
         if session.early.is_some() {
@@ -86,7 +87,7 @@ impl Access for Server {
     }
 
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {
-        // To Redis those are errors of the command.
+        // Redis treats these denials as ordinary command errors, and omits them from `ACL LOG`.
         if denial.reason != DenialReason::UnnamedKeys {
             self.accounts
                 .log_denial(session, &session.user, command, denial, context);

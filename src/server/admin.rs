@@ -16,9 +16,9 @@ use crate::base::timeouts::server::{ACCEPT_BACKOFF, ADMIN_REQUEST_TIMEOUT};
 use crate::env::blocking;
 use crate::tls::Party;
 
-/// How many may go on at once; others wait in the listener's queue.
+/// The maximum number of concurrent requests. Others wait in the listener's backlog.
 const AT_ONCE: usize = 64;
-/// What is still read of a request that was answered before its end, so that the answer is not lost with it.
+/// The input bytes that are drained after a response, so that closing the socket does not discard the response.
 const LINGER_BYTES: u64 = 64 * 1024;
 
 /// Serves the admin port for as long as the listener lives.
@@ -51,7 +51,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
     }
 }
 
-/// One request and its answer.
+/// Reads one request and writes its response.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     server: &Arc<Server>,
@@ -128,7 +128,7 @@ mod tests {
     use tokio::io::duplex;
     use tokio::net::TcpStream;
 
-    /// Sends `parts` one after the other and answers what comes back.
+    /// Sends `parts` in order, and returns the response.
     async fn ask(server: &Arc<Server>, parts: &[&str]) -> String {
         let (client, theirs) = duplex(64);
         let (mut reader, mut writer) = tokio::io::split(client);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_of_metrics_is_served_however_the_request_arrives() {
+    async fn metrics_are_served_for_a_fragmented_request() {
         let server = server();
         let answer = ask(
             &server,
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_paths_methods_and_no_requests_at_all_are_refused() {
+    async fn unknown_paths_methods_and_malformed_requests_are_rejected() {
         let server = server();
         let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(9000));
         let cases = [
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_has_not_heard_the_others_is_not_ready() {
+    async fn a_node_with_unreachable_peers_is_not_ready() {
         let server = server_among(3, "").0;
         for (path, code) in [("/ready", "503"), ("/health", "200")] {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.1\r\n\r\n")]).await;
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_answers_on_a_socket() {
+    async fn the_admin_port_responds_over_tcp() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(serve(listener, server()));

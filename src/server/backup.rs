@@ -1,4 +1,4 @@
-//! What an operator is told about backups.
+//! Starts backups and reports their status.
 
 use jiff::Timestamp;
 
@@ -22,7 +22,7 @@ impl Server {
     }
 }
 
-/// What is being done with backups, or was done last.
+/// Returns the status of the running or most recent backup operation.
 pub(super) fn backups(node: &Node, config: &Config) -> Reply {
     let BackupStatus {
         stage,

@@ -16,80 +16,79 @@ use crate::commands::{Session, Spec};
 use crate::config::{Config, OutputLimit};
 use crate::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
 
-/// Bytes of `maxmemory` for each client from which on they are a crowd: eight times the buffers that a busy one keeps.
+/// With less `maxmemory` per client than this, the node counts as crowded. It is eight times a busy client's buffers.
 const CROWDED_BYTES: usize = 512 << 10;
-/// So many are let in although no memory is free: an operator has to get through.
+/// This many clients are admitted even without free memory, so that an operator can connect.
 const ALWAYS_ADMITTED: usize = 128;
 
 /// All connections of a node.
 pub struct Clients {
     entries: DashMap<u64, Arc<Client>>,
-    /// Of the entries. Every batch asks for it under `maxmemory`, and the map would lock all its shards to answer.
+    /// The number of entries. Every batch reads it under `maxmemory`, and the map's `len` would lock all shards.
     count: AtomicUsize,
     last: AtomicU64,
-    /// Under `maxmemory`, batches with many bytes pass here.
+    /// Limits the number of concurrent large batches under `maxmemory`.
     large_batches: Turnstile,
-    /// In a crowd, all other batches pass here.
+    /// Limits the number of concurrent small batches when there are too many clients for `maxmemory`.
     crowd: Turnstile,
-    /// Counts the requests that wait, and the replies that are unread, of the connections that have many.
+    /// Counts the bytes of pending requests and unread replies, for connections with large buffers.
     buffers: Arc<Budget>,
 }
 
-/// A connection as others see it.
+/// The state of a connection that is shared with other tasks.
 pub struct Client {
     /// Notified to close the connection.
     pub kill: Notify,
-    /// Notified to tell the client to move to another node.
+    /// Signalled to make the connection ask its client to move to another node.
     pub moving: Notify,
-    /// When it was accepted.
+    /// When the connection was accepted.
     pub since: Instant,
-    /// Whether it waits for the end of a CLIENT PAUSE.
+    /// Whether the client is waiting for a `CLIENT PAUSE` to end.
     pub paused: AtomicBool,
-    /// Whether it has sent nothing for a while.
+    /// Whether the client has sent nothing for a while.
     pub is_idle: AtomicBool,
-    /// Wakes the task that serves it.
+    /// Wakes the connection's task.
     pub task: OnceLock<Waker>,
     /// Invalidations that wait to be written.
     pub mailbox: Mailbox,
-    /// What changes with each batch of requests.
+    /// Updated after each batch of requests.
     pub state: Mutex<ClientState>,
 }
 
-/// A connection after its last batch of requests.
+/// A snapshot of a connection after its last batch of requests.
 pub struct ClientState {
-    /// Its session.
     pub session: Session,
-    /// When the batch was done.
+    /// When the last batch of requests ended.
     pub active: Instant,
-    /// The last command of it.
+    /// The most recent command.
     pub last: Option<&'static Spec>,
-    /// Bytes of requests that are not whole yet.
+    /// The bytes of incomplete requests.
     pub query_buffer: usize,
-    /// Bytes of replies that the client had not taken.
+    /// The bytes of replies that the client has not read.
     pub output: usize,
-    /// The most of them so far, or the largest replies of one batch.
+    /// The peak size of the output buffer, in bytes.
     pub output_peak: usize,
     /// Unblocks the client: with an error, or as if it had timed out.
     pub unblock: Option<oneshot::Sender<bool>>,
-    /// How far it is, if it follows this node as a replica.
+    /// The replication progress, if the client is a Redis replica.
     pub progress: Option<Box<FollowerProgress>>,
 }
 
-/// How long a client has left more unread than the soft limit of its class.
+/// Tracks how long a client's output buffer has exceeded its soft limit.
 #[derive(Debug, Default)]
 pub struct Unread {
     over_since: Option<Instant>,
 }
 
 impl Unread {
-    /// Whether a client is to be disconnected that leaves so many bytes unread now.
+    /// Returns whether a client with `bytes` of unread output must be disconnected.
     pub fn is_too_much(&mut self, bytes: u64, limit: &OutputLimit) -> bool {
         let over = |most: u64| most > 0 && bytes >= most;
         if !over(limit.soft) {
             self.over_since = None;
             return over(limit.hard);
         }
-        // It has time to catch up from now on, even if that is none: it may be reading at this moment.
+        // The first excess only starts the timer, even with a period of zero: the client may be reading right now.
         let since = self
             .over_since
             .replace(self.over_since.unwrap_or_else(Instant::now));
@@ -115,7 +114,7 @@ impl Clients {
         &self.buffers
     }
 
-    /// Runs a batch of this size once few other batches of its kind are running.
+    /// Runs a batch of requests under the concurrency limit for its size.
     pub async fn throttle<T>(&self, bytes: usize, batch: impl Future<Output = T>) -> T {
         if bytes >= STEP {
             self.large_batches.pass_bytes(bytes, batch).await
@@ -124,7 +123,7 @@ impl Clients {
         }
     }
 
-    /// Whether there are more than can keep their usual buffers under `maxmemory`.
+    /// Returns whether there are too many clients for all to keep normal-sized buffers under `maxmemory`.
     #[inline]
     pub fn is_crowded(&self) -> bool {
         self.len() > HEADROOM.limit() / CROWDED_BYTES
@@ -136,7 +135,8 @@ impl Clients {
         HEADROOM.is_limited() && (self.is_crowded() || HEADROOM.is_tight())
     }
 
-    /// How many may be connected now. While no memory is free, that is no more than there are.
+    /// Returns the current maximum number of clients. While memory is exhausted, their number may not grow beyond
+    /// [`ALWAYS_ADMITTED`].
     pub fn limit(&self, config: &Config) -> usize {
         let most = max_clients(config.maxmemory, config.maxclients);
         if HEADROOM.is_exhausted() {
@@ -160,7 +160,6 @@ impl Clients {
         }
     }
 
-    /// An id that was not given before.
     pub fn next_id(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -194,7 +193,6 @@ impl Clients {
         client
     }
 
-    /// Takes a connection out.
     pub fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
@@ -208,22 +206,19 @@ impl Clients {
         }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Whether nobody is connected.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The connection with this id.
     pub fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }
 
-    /// All of them, in the order of their ids.
+    /// Returns all clients, ordered by id.
     pub fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self
             .entries

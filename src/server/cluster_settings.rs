@@ -1,8 +1,7 @@
-//! Keeping the settings of the cluster: in force, on this node's disk, and equal on all nodes. [`ClusterValues`] decides
-//! which value holds.
+//! Applies cluster-wide settings, stores them, and replicates them to all nodes. [`ClusterValues`] resolves conflicts.
 //!
-//! They are not rows, because a node needs its quorums before it can read any, and an operator lowers them when there is no
-//! quorum. For the same reason a store that fails does not fail a change.
+//! Settings are not replicated like data, because a node needs its quorum settings before it can read data, and an operator
+//! lowers them when there is no quorum. For the same reason, a change succeeds even if the store has failed.
 
 use std::sync::Arc;
 
@@ -26,7 +25,7 @@ use crate::peer::{Response, ServerRequest};
 use crate::replication::repair::throttle::Rules;
 use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 
-/// The key in [`Space::Node`].
+/// The storage key of the settings in [`Space::Node`].
 const KEY: &[u8] = b"cluster-settings";
 
 /// Applies changes of settings to the running node, and keeps the cluster-wide ones.
@@ -36,7 +35,7 @@ pub(super) struct ClusterSettings {
     slow: Arc<SlowLog>,
     spans: Arc<Spans>,
     spikes: Arc<Spikes>,
-    /// What was set for the whole cluster. It is locked during any change of settings, so that changes apply in order.
+    /// The cluster-wide values. The lock is held during any change of settings, so that changes apply in order.
     values: Mutex<ClusterValues>,
 }
 
@@ -90,7 +89,7 @@ impl ClusterSettings {
         self.store_settings(&self.values.lock());
     }
 
-    /// Has a node follow settings that were changed since it was made.
+    /// Applies the current settings to a node that was constructed before they changed.
     pub(super) fn apply_again(&self) {
         let _no_change = self.values.lock();
         let config = self.settings.config();
@@ -105,7 +104,7 @@ impl ClusterSettings {
         .for_each(|reload| self.apply(reload, &config));
     }
 
-    /// Has the running parts follow a setting that was changed.
+    /// Applies a changed setting to the running components.
     fn apply(&self, reload: Reload, config: &Config) {
         let node = self.current.get();
         let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
@@ -129,12 +128,12 @@ impl ClusterSettings {
             Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
             Reload::Tracing => self.spans.configure(config),
             Reload::SlowLog => self.slow.configure(config),
-            // What else changes is in here, or read from the settings where it is needed.
+            // All other settings are applied by `configure`, or read where they are used.
             Reload::General => configure(&node, config),
         }
     }
 
-    /// Takes over the stored values, except for settings that were edited.
+    /// Loads the stored values, except for settings that were edited in this node's configuration.
     pub(super) fn read_settings(&self, store: &dyn Store) -> Result<(), StoreError> {
         let Some(raw) = store.get(Space::Node, KEY)? else {
             return Ok(());
@@ -154,7 +153,7 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// Before the node serves: asks the others, then applies what was edited in its configuration.
+    /// At startup, fetches the peers' settings and then applies edits of the local configuration.
     pub(super) async fn take_up_settings(&self) {
         self.exchange_settings(Vec::new()).await;
         if self.apply_edits() {
@@ -203,7 +202,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Submits the values to the store. One that has failed gets them when it is opened again.
+    /// Submits the values to the store. A failed store receives them when it is reopened.
     fn store_settings(&self, values: &ClusterValues) {
         let (node, row) = (
             self.current.get(),
@@ -227,7 +226,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Sends records to the live peers, and merges what those know besides.
+    /// Sends records to the live peers, and merges the records that they return.
     pub(super) async fn exchange_settings(&self, records: Vec<SettingRecord>) {
         let digest = self.values.lock().digest();
         for response in ask_peers(&self.current, ServerRequest::Settings { records, digest }).await

@@ -1,4 +1,4 @@
-//! The fallback for a script that cannot be a step. [`key_by_key`](crate::replication::key_by_key) says when that is.
+//! The fallback for a script that cannot run atomically. [`key_by_key`](crate::replication::key_by_key) lists the cases.
 //!
 //! The script runs on its client's node, and each of its commands as if the client had sent it. It is neither isolated nor
 //! atomic: an error or a crash leaves what it has written so far.
@@ -25,10 +25,10 @@ use crate::replication::{Finished, Started, Wrote};
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
 
-/// Scripts that may wait for other nodes at once: each keeps a thread.
+/// The maximum number of scripts that wait for other nodes at once. Each occupies a thread.
 const WAITING: usize = 12;
 
-/// What the scripts that run command by command share.
+/// State shared by the scripts that run non-atomically, command by command.
 pub struct FallbackScripts {
     places: Semaphore,
     warned: AtomicBool,
@@ -44,7 +44,7 @@ impl Default for FallbackScripts {
 }
 
 impl Calling {
-    /// Runs it here, each command by itself.
+    /// Runs the script on this node, with each command executed separately.
     pub(super) fn start_command_by_command(self, session: Session) -> Started {
         if self.node.coordinator.view.load().is_alone() {
             return self.run_command_by_command(session);
@@ -114,7 +114,7 @@ impl FallbackHost<'_> {
                 self.ticket = self.ticket.max(Some(ticket));
                 finished
             }
-            // Others go on with what this thread has to do.
+            // `block_in_place` moves this thread's other tasks to another worker.
             Started::Later(later) | Started::Replicating(later) => block_in_place(|| {
                 Handle::current().block_on(async { later.await.gathered().await })
             }),

@@ -1,8 +1,8 @@
-//! A connection: reads what has come, starts every whole request in it, and writes all replies at once.
+//! A client connection: reads the available input, starts every complete request, and writes all replies at once.
 //!
-//! Requests of a pipeline that this node can evaluate take effect at once, in order; their replies wait together for the
-//! one commit that has them all. Those that need other nodes run side by side, unless one before them on the same key
-//! has yet to take effect. How replies leave, and what becomes of a client that does not read them, is in [`exchange`].
+//! Pipelined requests that this node can evaluate take effect immediately and in order; their replies wait for one shared commit.
+//! Requests that need other nodes run concurrently, unless an earlier request on the same key has yet to take effect.
+//! [`exchange`] writes the replies and handles clients that do not read them.
 //!
 //! A request's path is plain functions, and only steps that wait are futures: awaiting moves a future, which is as
 //! large as its largest step. No `arc_swap` guard is held while waiting, since a thread has eight and further loads
@@ -73,16 +73,16 @@ attacker attempting to use Cross Protocol Scripting to compromise your redynamo 
 enum End {
     /// The client left, or its socket failed.
     Gone,
-    /// It is to end once what is in the reply buffer is written.
+    /// The connection closes after the buffered replies are written.
     AfterReply,
 }
 
-/// What is remembered of a command while it runs.
+/// The measurements of a command in progress.
 struct Running {
     spec: Option<&'static Spec>,
     began: Instant,
     held: Option<HeldArguments>,
-    /// Its trace, if it is traced, and whether that goes to a collector.
+    /// The command's trace, if any, and whether it is exported to a collector.
     trace: Option<(Trace, bool)>,
     /// Set while `HOTKEYS` measures.
     metered: Option<Box<MeteredCalls>>,
@@ -118,20 +118,20 @@ struct Connection {
     turn: PipelineTurn,
     /// Replies that wait for other nodes, and those after them.
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
-    /// Keys that the waiting ones touch.
+    /// Hashes of the keys of the commands whose replies are pending.
     touched: SmallVec<[u64; 8]>,
     wrote: ConnectionWrites,
     /// Whether the node had no peers when the last command began.
     is_alone: bool,
     /// Commands that wait for EXEC.
     queue: Vec<Queued>,
-    /// Whether the client was told to move to another node.
+    /// Whether the client was asked to move to another node.
     was_moved: bool,
     slot_refresh: SlotRefresh,
-    /// The last command has found nothing, and is to wait.
+    /// Set when a blocking command found no data and must block.
     waits: Option<Waiting>,
     last: Option<&'static Spec>,
-    /// Something has run that may have changed the session.
+    /// Whether a command may have changed the session since it was last published.
     altered: bool,
     /// Whether the limits are those of a client that has logged in.
     trusted: bool,
@@ -173,7 +173,7 @@ impl Server {
             client: client.clone(),
             server: self.clone(),
         });
-        // The task is most of what an idle client costs. So it holds the state once, and rare steps are boxed.
+        // The task's future is most of an idle client's memory, so it holds one copy of the state and boxes rare paths.
         async move {
             Box::pin(self.await_startup()).await;
             let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
@@ -220,7 +220,7 @@ impl Connection {
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
         loop {
-            // What came behind a command that waited is served before more is read.
+            // Requests that were buffered during a blocking command are served before more input is read.
             let waited = match self.waits.take() {
                 Some(waiting) => Some(Box::pin(self.wait(waiting, &mut stream)).await),
                 None => None,
@@ -231,8 +231,8 @@ impl Connection {
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };
-            // Tickets are its committer's: it stays the same for the batch, and nobody holds it longer. It is no guard that is
-            // held while others are served: a thread has eight of those, and without one every look at anything shared is slow.
+            // Commit tickets belong to one node, so the whole batch uses the same one. This is an `Arc`, not an `arc_swap` guard:
+            // a thread has only eight guards, and further loads are slow.
             let node = self.server.current.get();
             let ended = match read {
                 Ok(()) if self.must_queue() => Box::pin(self.queue_batch(&node, &mut stream)).await,
@@ -240,7 +240,7 @@ impl Connection {
                 Err(end) => Err(end),
             };
             self.publish();
-            // Its user may have changed before others could see what this batch did.
+            // The ACL user may have changed before this batch's session state was published, so check again.
             self.refresh();
             match ended.and(if self.session.closing {
                 Err(End::AfterReply)
@@ -256,8 +256,8 @@ impl Connection {
                 Err(End::AfterReply) => {
                     let _ = Box::pin(self.close_after_replies(&node, &mut stream)).await;
                     if self.ends_node() {
-                        // Closed by the end of the process, as with Redis: a client that sees it
-                        // may start the node again at once.
+                        // As in Redis, the socket closes only at process exit, so a client that sees it close can restart the
+                        // node at once.
                         std::mem::forget(stream);
                     }
                     return;
@@ -266,7 +266,7 @@ impl Connection {
         }
     }
 
-    /// Sends the replies that are left, and gives the connection over to a snapshot and the changes after it.
+    /// Sends the remaining replies, then uses the connection to stream a snapshot and subsequent changes.
     async fn become_follower(&mut self, node: &Node, stream: &mut Stream) -> Result<(), End> {
         self.finish_batch(node, stream).await?;
         self.send_all(stream).await?;
@@ -278,14 +278,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Brings the session up to date with its user.
+    /// Applies changes of the ACL user to the session.
     fn refresh(&mut self) {
         self.altered |= self.session.early.is_some();
         self.server.refresh(&mut self.session);
         self.follow_login();
     }
 
-    /// Sets the limits by whether the client has logged in.
+    /// Updates the request limits when the client's authentication state changes.
     fn follow_login(&mut self) {
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
@@ -297,12 +297,12 @@ impl Connection {
         }
     }
 
-    /// Whether the client has had the node end.
+    /// Returns whether the client has shut the node down.
     fn ends_node(&self) -> bool {
         self.session.closing && self.last.is_some_and(|spec| spec.has(Mark::StopsNode))
     }
 
-    /// Starts every whole request that has come, and writes the replies.
+    /// Starts every complete buffered request, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let mut began = Instant::now();
@@ -340,7 +340,7 @@ impl Connection {
                     }
                 }
                 Ok(None) => {
-                    // A socket that always has more of a large request would keep this thread.
+                    // Yield, or a large request whose socket is always readable would monopolize this thread.
                     if self.requests.held() >= FLUSH_BYTES {
                         yield_now().await;
                     }
@@ -403,7 +403,7 @@ impl Connection {
         self.start_one(node, called, args, began)
     }
 
-    /// Waits until a request may be started.
+    /// Waits for conflicting requests, pauses and backpressure, then starts the request.
     async fn serve_in_turn(
         &mut self,
         node: &Arc<Node>,
@@ -440,7 +440,7 @@ impl Connection {
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
         self.is_alone = node.coordinator.view.load().is_alone();
-        // Hardly anything waits for others where there are none, and what does may well hold up what comes behind it.
+        // A single node skips key tracking: its commands rarely wait, so those that do may delay the pipeline.
         let keys = spec
             .filter(|_| !self.is_alone)
             .and_then(|spec| touched(spec, &args));
@@ -478,7 +478,7 @@ impl Connection {
         }
     }
 
-    /// Has the client wait if a command that may do so has found nothing.
+    /// Blocks the client if a blocking command has found no data.
     async fn wait_if_nothing(
         &mut self,
         started: Started,
@@ -594,7 +594,7 @@ impl Connection {
         }
     }
 
-    /// Whether a command may start while others wait: it touches keys, and none of theirs.
+    /// Returns whether a command may start before the pending ones finish: its keys are known, and disjoint from theirs.
     fn may_overlap(&self, spec: Option<&'static Spec>, args: &Arguments) -> bool {
         let keys = spec.and_then(|spec| touched(spec, args));
         keys.is_some_and(|keys| keys.iter().all(|key| !self.touched.contains(key)))
@@ -607,7 +607,7 @@ impl Connection {
         self.touched.clear();
     }
 
-    /// Whether its client waits in a command.
+    /// Returns whether the client is in a blocking command.
     fn is_blocked(&self) -> bool {
         self.client.state.lock().unblock.is_some()
     }
@@ -650,8 +650,8 @@ impl Connection {
     }
 }
 
-/// Whether this is a line of HTTP: any web page can have a browser send such requests to this machine, with commands of its own
-/// in what follows. No body comes before one of these lines.
+/// Detects an HTTP request. Any web page can make a browser send one with commands in its body, and a `POST` or `Host:` line
+/// always precedes the body.
 fn is_http(args: &Arguments) -> bool {
     args.first().is_some_and(|name| {
         name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
@@ -664,7 +664,7 @@ fn explains(spec: Option<&Spec>) -> bool {
 }
 
 impl Server {
-    /// Has a client wait while CLIENT PAUSE says so of what it is about to run.
+    /// Waits while a `CLIENT PAUSE` applies to any of these commands.
     async fn wait_out_pause(
         &self,
         node: &Node,
@@ -683,11 +683,11 @@ impl Server {
         }
     }
 
-    /// Waits for what the replies of a batch depend on.
+    /// Waits for the commit that a batch's replies depend on.
     async fn committed(&self, node: &Node, ticket: Ticket) -> Result<(), StoreError> {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
-        // One write of the batch stands for all: they waited for the same.
+        // One latency sample covers the batch, since all its writes waited for the same commit.
         node.coordinator.throttle.note(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed

@@ -1,5 +1,4 @@
-//! From a request to its handler: the command is found, the session may refuse it, and what needs
-//! keys goes to the coordinator.
+//! Dispatches a request: looks up its command, checks permissions, and passes commands on keys to the coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +61,7 @@ impl Server {
             }
             Err(error) => {
                 self.stats.here().unknown_commands.add(1);
-                // To Redis DEBUG is one command: a user without the right to it is told so, whatever follows.
+                // Redis treats `DEBUG` as one command, so a permission error takes precedence over an unknown subcommand.
                 let whole = args
                     .first()
                     .and_then(|name| find(name))
@@ -167,8 +166,7 @@ impl Server {
         }
     }
 
-    /// Runs a command about the connection or this node. Its reply waits if it has changed what all nodes share, or is a
-    /// slowed login.
+    /// Runs a connection or node command. The reply is delayed for a change of cluster-wide state, and for a throttled login.
     fn start_local(
         self: &Arc<Self>,
         spec: &Spec,
@@ -241,7 +239,7 @@ impl Server {
         }))
     }
 
-    /// Starts the command behind a prefix, with the quorum of that prefix.
+    /// Starts the command that follows a prefix such as `DYNAMO.WITH`, using the prefix's quorum.
     fn start_prefixed(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -310,7 +308,7 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
     }
 }
 
-/// Hashes of the keys a command touches; none says that it may touch anything.
+/// Returns the hashes of a command's keys, or `None` if it may access any key.
 pub fn touched(spec: &Spec, args: &Arguments) -> Option<TouchedKeys> {
     let named = !matches!(spec.run, Handler::Script(_));
     if !named || (!spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE)) {
@@ -339,9 +337,9 @@ mod tests {
     use crate::metrics::EXPIRED_KEYS;
     use crate::server::testing::{run, server, server_and_store};
 
-    /// Nobody takes anything out here: it is only found to have ended.
+    /// No background expiry runs in this test, so only the write can detect the expired key.
     #[test]
-    fn a_key_that_is_written_after_its_end_counts_as_expired_whatever_writes_it() {
+    fn any_write_to_an_expired_key_increments_expired_keys() {
         let server = server();
         for write in [
             "SET k w",
@@ -379,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_told_to_sleep_has_all_clients_wait() {
+    fn debug_sleep_pauses_all_clients() {
         let server = server_and_store("enable-debug-command yes").0;
         let mut args: Arguments = ["DEBUG", "SLEEP", "100"]
             .into_iter()

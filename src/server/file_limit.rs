@@ -3,9 +3,9 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files beside clients' connections: those of the store, and peers.
+/// The file descriptors requested for the store and peers, in addition to those of clients.
 const OWN: u64 = 4096;
-/// As many of them are kept back where there are not enough for all: the store keeps up to 900 open.
+/// The descriptors withheld from clients when the limit is too low. The store keeps up to 900 files open.
 const LEAST_OWN: u64 = 1536;
 
 /// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.
@@ -36,7 +36,7 @@ pub fn allow(clients: u32) -> u32 {
     }
 }
 
-/// How many of `clients` a process has files for that may open `files`.
+/// Returns how many of `clients` fit within a limit of `files` open files.
 fn room(files: Option<u64>, clients: u32) -> u32 {
     let room = files.map_or(u64::MAX, |files| files - LEAST_OWN.min(files / 2));
     clients.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1)
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_files_for_the_store_and_peers() {
+    fn the_client_limit_reserves_descriptors_for_the_store_and_peers() {
         assert_eq!(
             (room(None, 10_000), room(Some(14_096), 10_000)),
             (10_000, 10_000)

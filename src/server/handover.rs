@@ -4,10 +4,10 @@
 //! cluster clients get a `MOVED` from any node with their next command, and a short time to follow
 //! it.
 //!
-//! A client that waits in a command, or listens to messages, is not waited for: such connections do
-//! not move.
+//! A shutdown does not wait for blocked clients or subscribers, because such connections do not move.
 //!
-//! Notices are numbered by the time, because redis-py ignores a number that it has already had from another node.
+//! Notifications use a timestamp as their sequence number, because redis-py ignores a number that it has received from another
+//! node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +27,7 @@ use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
 use crate::resp::Reply;
 
-/// How often to look whether they have gone.
+/// How often to check whether the clients have disconnected.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves clients to other nodes before a shutdown.
@@ -105,7 +105,7 @@ impl Handover {
         }
     }
 
-    /// Waits until clients have gone to others, if there are any.
+    /// Asks clients to move to other nodes, if any are available, and waits until they have left.
     async fn move_clients(&self, node: &Arc<Node>) {
         if [false, true].into_iter().all(|tls| {
             self.successor(&Session {
@@ -118,7 +118,7 @@ impl Handover {
         }
         node.resign().await;
         self.last_notice.store(now_ms(), Ordering::Relaxed);
-        // Some connect again before they know that they are to go.
+        // Repeat, because some clients reconnect before they process the notification.
         let notified = async {
             while self
                 .clients
@@ -132,10 +132,10 @@ impl Handover {
             }
         };
         let ((), _) = join(notified, timeout(REDIRECT_GRACE, self.await_redirected())).await;
-        node.be_forgotten().await;
+        node.drain_forwarded_commands().await;
     }
 
-    /// Waits until clients in cluster mode have gone that did not ask for notices.
+    /// Waits until the cluster-mode clients without maintenance notifications have disconnected.
     async fn await_redirected(&self) {
         let is_expected = |client: &Arc<Client>| {
             let state = client.state.lock();
@@ -153,7 +153,7 @@ impl Handover {
         let state = client.state.lock();
         let goes = match state.session.mode {
             ClientMode::Standalone => self.successor(&state.session).is_some(),
-            // One that reads only when it asks something may never hear of it.
+            // redis-py reads only after it sends a command, so it may never receive the notification.
             ClientMode::Cluster => self.answers_for_no_slot() && !is_redis_py(&state.session),
         };
         if state.session.notices == Notices::Off || !goes {
@@ -163,7 +163,7 @@ impl Handover {
         may_move(&state)
     }
 
-    /// Whether clients in cluster mode have nothing to ask here any more, and others to go to.
+    /// Returns whether all slots are assigned to other nodes.
     fn answers_for_no_slot(&self) -> bool {
         let view = self.current.get().coordinator.view.load_full();
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)
@@ -187,7 +187,7 @@ impl Handover {
                  ..
              }| {
                 let member = member.for_client(client.tls)?;
-                // It goes to another host and keeps the port: on one machine it would come back at once.
+                // redis-py changes only the host and keeps the port, so on a single machine it would reconnect to this node.
                 let finds = Some(member.port) == port || !is_redis_py(client);
                 address_for(client, &member)
                     .filter(|_| member.id != view.me && *live && health.ready && finds)
@@ -200,13 +200,13 @@ impl Handover {
     }
 }
 
-/// A client that listens to messages, or waits in a command, stays until the end.
+/// Returns false for subscribers, monitors and blocked clients, which stay until the node stops.
 fn may_move(state: &ClientState) -> bool {
     !state.session.hears() && state.unblock.is_none()
 }
 
-/// `host:port` as a client's library reads it in a notice, if it can. That of an IPv6 address is no matter of course: some want
-/// brackets (go-redis), some none, and some end their host at the first colon.
+/// Formats `host:port` for the client's library, or returns `None` if it cannot parse the address. For IPv6, some libraries need
+/// brackets (go-redis), some need none, and some end the host at the first colon.
 fn address_for(client: &Session, member: &Member) -> Option<String> {
     let Member { host, port, .. } = member;
     let is_ipv6 = host.contains(':');
@@ -229,7 +229,7 @@ mod tests {
     use crate::server::testing::server_among;
 
     #[test]
-    fn each_library_is_told_an_address_that_it_can_read() {
+    fn addresses_are_formatted_for_each_client_library() {
         let server = server_among(1, "").0;
         let node = server.node();
         let mut member = node.membership().members.get(&node.me).unwrap().clone();

@@ -1,4 +1,4 @@
-//! The node as commands see it: what [`Host`] asks for, from the parts that have it.
+//! Implements [`Host`], the interface through which commands access the server.
 
 use std::sync::atomic::Ordering;
 
@@ -20,7 +20,7 @@ use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_na
 use crate::memory::max_clients;
 use crate::resp::Reply;
 
-/// What a connection takes beside its buffers: session, register entry, task.
+/// The memory of a connection excluding its buffers: session, registry entry and task.
 const CONNECTION_BYTES: u64 = 2048;
 
 impl Host for Server {
@@ -114,7 +114,7 @@ impl Host for Server {
         self.pause.set(pause);
     }
 
-    /// WAIT ends by itself, and cannot be woken.
+    /// Unblocks a client. A client in `WAIT` cannot be unblocked.
     fn unblock(&self, client: u64, with_error: bool) -> bool {
         let unblock = self
             .clients
@@ -181,7 +181,7 @@ impl Host for Server {
         check_files(pairs)?;
         self.cluster_settings.change(pairs, || {
             let before = self.settings.config().clone();
-            // Setting a file to the name that it has is how Redis is told to read it again.
+            // As in Redis, setting a TLS option reloads the files even if its value is unchanged.
             let names_tls = pairs
                 .iter()
                 .any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
@@ -287,13 +287,13 @@ impl Host for Server {
         self.shutdown.notify_one();
     }
 
-    /// Others are told at once that they are to take over: a shutdown is never taken back.
+    /// A shutdown cannot be aborted, because the peers are asked to take over immediately.
     fn abort_shutdown(&self) -> bool {
         false
     }
 }
 
-/// Refuses more clients than there can be files for.
+/// Rejects a `maxclients` that the limit of open files cannot support.
 fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     let wanted = pairs
         .iter()
@@ -313,7 +313,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     ))
 }
 
-/// A connection as it was after its last batch of requests.
+/// Returns the state of a connection as of its last batch of requests.
 pub(super) fn client_facts(client: &Client) -> ClientFacts {
     let state = client.state.lock();
     let (query_buffer, output_buffer_peak) = (state.query_buffer as u64, state.output_peak as u64);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_fits_whole_or_not_at_all() {
+    fn a_password_must_match_exactly() {
         let server = server_and_store("requirepass hush").0;
         assert!(!server.accounts.users().is_open());
         assert!(accepts(&server, b"default", b"hush"));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_password_the_default_user_may_come_with_any() {
+    fn without_requirepass_the_default_user_accepts_any_password() {
         let server = server();
         assert!(server.accounts.users().is_open());
         assert!(accepts(&server, b"default", b"anything"));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_are_changed_reach_the_parts_that_run() {
+    fn config_set_applies_to_running_components() {
         let server = server();
         let coordinator = server.node().coordinator.clone();
         set(&server, "appendfsync", "always").unwrap();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_keeps_its_own_quorums_when_those_of_all_change() {
+    fn database_quorums_survive_a_change_of_the_default() {
         let server = server();
         let write_of = |db: u8| {
             server
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_shown_as_they_were_last_and_can_be_ended() {
+    fn clients_are_listed_with_their_latest_state_and_can_be_killed() {
         let server = server();
         let session = Session::new(server.clients.next_id(), "c:1".into(), "s:2".into(), true);
         let client = server.clients.add(session);
@@ -463,14 +463,14 @@ mod tests {
         assert!(ended.take().is_some(), "its connection is rung for");
     }
 
-    /// What a future is ready with at once.
+    /// Returns the future's output if it is ready.
     fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
         use futures_util::FutureExt;
         future.now_or_never()
     }
 
     #[test]
-    fn statistics_begin_anew_when_they_are_reset() {
+    fn reset_stats_clears_the_statistics() {
         let server = server();
         run(&server, "get k");
         run(&server, "nonsense");
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sync_brings_everything_to_disk_behind_the_answer() {
+    async fn sync_flushes_all_writes_in_the_background() {
         let (server, _store) = server_and_store("");
         run(&server, "set k v");
         let committer = server.node().replica().committer().clone();
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shutdown_rings_and_cannot_be_taken_back() {
+    fn shutdown_is_signalled_and_cannot_be_aborted() {
         let server = server();
         server.shutdown(false);
         assert!(at_once(server.shutdown.notified()).is_some());

@@ -1,18 +1,16 @@
-//! As much of HTTP/1 as the admin port needs: the head of a request in, a whole response out. Bytes only, no sockets.
+//! Minimal HTTP/1 for the admin port: parses request headers and encodes responses, without I/O.
 //!
-//! Deliberately absent: bodies, which nothing here takes; more than one request per connection; compression.
+//! Request bodies, keep-alive and compression are not supported, since the admin port needs none.
 
 use httparse::Status::{Complete, Partial};
 
 /// The most bytes that a request's head may have.
 pub const MAX_HEAD: usize = 8 * 1024;
 
-/// What is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpRequest<'a> {
-    /// `GET` or another one.
     pub method: &'a str,
-    /// Without what follows a question mark.
+    /// The path without the query string.
     pub path: &'a str,
 }
 
@@ -30,17 +28,11 @@ pub enum Parsed<'a> {
 /// An HTTP status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
-    /// 200
     Ok,
-    /// 400
     BadRequest,
-    /// 404
     NotFound,
-    /// 405
     NotAllowed,
-    /// 431
     TooLarge,
-    /// 503
     Unavailable,
 }
 
@@ -57,7 +49,7 @@ impl Status {
     }
 }
 
-/// Reads the head of a request from the front of what has come so far.
+/// Parses the request line and headers from the bytes received so far.
 pub fn parse(bytes: &[u8]) -> Parsed<'_> {
     // The empty line does not count towards the limit.
     let head = bytes.get(..MAX_HEAD + 4).unwrap_or(bytes);
@@ -80,7 +72,7 @@ pub fn parse(bytes: &[u8]) -> Parsed<'_> {
     }
 }
 
-/// A response; to HEAD without its body.
+/// Encodes a response. `head_only` omits the body.
 pub fn response(status: Status, body: &str, head_only: bool) -> Vec<u8> {
     let allow = if status == Status::NotAllowed {
         "Allow: GET, HEAD\r\n"
@@ -107,7 +99,7 @@ mod tests {
     const SCRAPE: &str = "GET /metrics?x=1 HTTP/1.1\r\nHost: a:26379\r\nAccept: text/plain\r\n\r\n";
 
     #[test]
-    fn a_request_is_whole_at_its_empty_line_and_not_before() {
+    fn a_request_is_complete_only_after_its_empty_line() {
         for end in 0..SCRAPE.len() {
             assert_eq!(parse(&SCRAPE.as_bytes()[..end]), Parsed::Partial, "{end}");
         }
@@ -127,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_refused_as_soon_as_that_is_clear() {
+    fn malformed_requests_are_rejected_with_400() {
         let garbage: [&[u8]; 8] = [
             b"\x16\x03\x01\x02\x00",
             b"*1\r\n$4\r\nPING\r\n",
@@ -149,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_may_have_so_many_bytes_and_no_more() {
+    fn headers_over_the_size_limit_are_rejected() {
         let request =
             |fields: usize| format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(fields));
         let room = MAX_HEAD - "GET / HTTP/1.1\r\nX: ".len();
@@ -166,7 +158,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
         #[test]
-        fn any_bytes_amount_to_something_and_a_verdict_stands_however_they_arrive(bytes: Vec<u8>, cut: prop::sample::Index) {
+        fn further_bytes_never_change_a_final_parse_result(bytes: Vec<u8>, cut: prop::sample::Index) {
             let cut = cut.index(bytes.len() + 1);
             match parse(&bytes[..cut]) {
                 Parsed::Partial => {}
@@ -176,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_says_how_long_it_is_and_that_it_is_the_last() {
+    fn a_response_has_content_length_and_connection_close() {
         let text = String::from_utf8(response(Status::Ok, "ok\n", false)).unwrap();
         assert!(
             text.starts_with("HTTP/1.1 200 OK\r\n")

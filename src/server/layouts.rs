@@ -1,6 +1,6 @@
 //! Answers an operator's queries and changes of layouts: see [`crate::commands::dynamo::layout`].
 //!
-//! Bytes of partitions are estimated by what this node stores, as if all were alike.
+//! Partition sizes are estimated from this node's data, assuming that all partitions are equally large.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,7 +89,7 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, Stri
     })
 }
 
-/// The layout in force, that on its way, and what is staged.
+/// Returns the current layout, the change in progress and the staged changes.
 fn layout(node: &Node) -> Reply {
     let members = node.membership();
     let view = node.coordinator.view.load_full();
@@ -135,7 +135,7 @@ fn layout(node: &Node) -> Reply {
     ])
 }
 
-/// The change on its way: nil if there is none.
+/// Describes the layout change in progress; nil if there is none.
 fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
     if members.layouts.change().is_none() {
         return Reply::Nil;
@@ -173,7 +173,7 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         Some(_) if change.is_none() => members.latest(),
         _ => members.planned(&subjects).into(),
     };
-    // Before what is only supposed comes what is on its way.
+    // A hypothetical change would start after the change in progress has finished.
     let settled = if change.is_some() {
         members.latest()
     } else {
@@ -262,7 +262,7 @@ fn transfers(node: &Node) -> Reply {
             .map(|one| bytes.of(one.db))
             .sum();
         let left = all * (due - held) as u64 / (*due).max(1) as u64;
-        // Of itself this node knows it exactly.
+        // The exact number of transferred bytes is known only for this node.
         let pulled = if *id == node.me {
             own.brought.bytes
         } else {
@@ -306,7 +306,7 @@ fn transfers(node: &Node) -> Reply {
     ])
 }
 
-/// Partitions that this node has still to pull, and how long that will take if it goes on as it did.
+/// Returns the number of partitions that this node has yet to fetch, and the estimated time at the current rate.
 pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
     let (due, held) = node
         .membership()
@@ -317,8 +317,8 @@ pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
     ((due - held) as u64, node.layout.time_left((due, held)))
 }
 
-/// What moves when one of these layouts gives way to the other: what this node stores, dealt out to databases by their
-/// keys, and to partitions evenly.
+/// Estimates the sizes for a layout change: divides this node's disk usage among databases by key count, and evenly among
+/// partitions.
 fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
     let kinds: Vec<_> = settled.kinds(next).collect();
     let kind_of = |db: Db| Some(db).filter(|db| kinds.contains(&Some(*db)));
@@ -343,7 +343,7 @@ fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
     )
 }
 
-/// About how many bytes a region has, by the databases that have the same owners.
+/// The estimated bytes per partition, for each group of databases that have the same owners.
 struct Bytes(BTreeMap<Option<Db>, u64>);
 
 impl Bytes {
@@ -351,7 +351,7 @@ impl Bytes {
         self.0.get(&db).copied().unwrap_or(0)
     }
 
-    /// What a node owns.
+    /// Returns the estimated bytes that `node` owns in `layout`.
     fn owned(&self, layout: &Layout, node: NodeId) -> u64 {
         self.0
             .iter()
@@ -360,7 +360,7 @@ impl Bytes {
     }
 }
 
-/// What is staged, in the words that stage it.
+/// Formats a staged layout change as the command arguments that stage it.
 fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
     let id = match subject {
         Subject::Member(id) => id,

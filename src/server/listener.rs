@@ -1,4 +1,4 @@
-//! Accepting clients: limits, protected mode, and sockets set as Redis sets them; and sending them away.
+//! Accepts or rejects clients: connection limits, protected mode, and Redis' socket options.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -32,13 +32,10 @@ or, if the network is trusted, set 'protected-mode no'.";
 /// The ports on which clients are served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientPort {
-    /// `port`, and `unixsocket`
+    /// The settings `port` and `unixsocket`.
     Plain,
-    /// `tls-port`
     Tls,
-    /// `cluster-port`
     Cluster,
-    /// `sentinel-port`
     Sentinel,
 }
 
@@ -55,9 +52,7 @@ impl ClientPort {
 
 /// A socket that clients connect to.
 pub enum Listener {
-    /// A port.
     Tcp(TcpListener),
-    /// `unixsocket`
     Unix(UnixListener),
 }
 
@@ -74,21 +69,20 @@ impl Listener {
     }
 }
 
-/// A client that was accepted, and is neither let in nor turned away yet.
+/// An accepted connection that is not yet admitted or rejected.
 struct Newcomer {
     stream: Stream,
     peer: Option<SocketAddr>,
-    /// Until when it waits for another client to leave.
+    /// The deadline for waiting until another client disconnects.
     until: Instant,
-    /// Without one it may not wait.
+    /// The permit to wait when `maxclients` is reached.
     place: Option<SemaphorePermit<'static>>,
 }
 
 impl Server {
     /// Accepts clients for as long as the listener lives.
     ///
-    /// A client that has just left may still be counted, so one that finds no room waits a moment. Later ones wait behind it:
-    /// the place that comes free is not theirs.
+    /// A client that has just disconnected may still be counted, so at `maxclients` new clients wait briefly, in FIFO order.
     pub async fn accept(self: Arc<Self>, listener: Listener, port: ClientPort) {
         let mut line = VecDeque::<Newcomer>::new();
         loop {
@@ -104,7 +98,7 @@ impl Server {
                     place: SENT_AWAY.try_acquire().ok(),
                 }),
                 Some(Err(error)) => {
-                    // Out of descriptors, most likely: others must leave first.
+                    // The process is probably out of file descriptors, so wait for connections to close.
                     tracing::warn!("a client could not be accepted: {error}");
                     sleep(ACCEPT_BACKOFF).await;
                 }
@@ -117,7 +111,7 @@ impl Server {
         }
     }
 
-    /// Takes the first client out of the line, unless it has reason and time to wait.
+    /// Dequeues the first client, unless the server is full and the client may still wait.
     fn next_in(&self, line: &mut VecDeque<Newcomer>) -> Option<Newcomer> {
         let may_wait = line.back()?.place.is_some() && Instant::now() < line.front()?.until;
         if may_wait && self.is_full() {
@@ -140,7 +134,7 @@ impl Server {
     fn admit(self: Arc<Self>, stream: Stream, peer: Option<SocketAddr>, port: ClientPort) {
         let config = self.settings.config();
         let (mode, tls) = port.mode_and_tls(&config);
-        // Sentinel clients may need no password, and must not take the last places from those that have one.
+        // Sentinel clients may need no password, so the last 10 % of `maxclients` are reserved for other clients.
         let is_sentinel = port == ClientPort::Sentinel;
         if self.is_full()
             || is_sentinel && self.clients.len() * 10 >= self.clients.limit(&config) * 9
@@ -156,7 +150,7 @@ impl Server {
             return self.reject(stream, tls, LOADING);
         }
         if peer.is_some_and(|peer| self.is_protected_from(peer)) {
-            // A node that starts may yet learn of a password.
+            // A starting node may still receive a password from its peers, so it replies `LOADING`.
             return self.reject(stream, tls, if is_early { LOADING } else { PROTECTED });
         }
         let laddr = if let Ok(socket) = stream.socket() {
@@ -192,7 +186,7 @@ impl Server {
         tokio::spawn(self.serve(stream, tls, session));
     }
 
-    /// The handshake of a client, where its port has one. Its certificate may log it in.
+    /// Performs the TLS handshake if the port uses TLS. The client's certificate may authenticate it.
     pub(super) async fn meet(
         &self,
         socket: Stream,
@@ -215,12 +209,12 @@ impl Server {
             Stream::Plain(socket) if tls != Requirement::No => {
                 self.accept_or_log(socket, Party::Client, tls).await
             }
-            // A plain client may be told something before it has said a word.
+            // Do not wait for input: a plaintext client may be sent an error before its first request.
             plain => Some(plain),
         }
     }
 
-    /// A connection after its handshake; the log says why there is none.
+    /// Performs the TLS handshake where configured. Logs a failure and returns `None`.
     pub(super) async fn accept_or_log(
         &self,
         socket: TcpStream,
@@ -246,7 +240,7 @@ impl Server {
     fn reject(self: Arc<Self>, stream: Stream, tls: Requirement, why: &str) {
         let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
-        // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
+        // Rejected connections hold a descriptor without counting as clients, so those beyond a limit are closed immediately.
         let Ok(place) = SENT_AWAY.try_acquire() else {
             let _ = match &stream {
                 Stream::Plain(socket) if tls == Requirement::No => SockRef::from(socket).send(&why),
@@ -268,11 +262,11 @@ impl Server {
     }
 }
 
-/// Limits how many connections wait for room, or are drained after their refusal, at a time.
+/// Limits the connections that are waiting for admission, or being drained after rejection.
 static SENT_AWAY: Semaphore = Semaphore::const_new(32);
 
-/// Ends a connection from this side. What its client still sends is read: else the kernel would reset the connection, and a
-/// client that is writing would never read why.
+/// Closes the sending side and drains the input. Otherwise the kernel would reset the connection, and a client that is still
+/// writing would never read the error.
 pub(super) async fn close_and_drain(stream: &mut Stream) {
     let _ = stream.shutdown().await;
     let mut rest = vec![0; 16 * 1024];
@@ -282,8 +276,8 @@ pub(super) async fn close_and_drain(stream: &mut Stream) {
     let _ = timeout(CLOSING_TIMEOUT, reading).await;
 }
 
-/// A client that has been silent for `interval` is asked three times whether it is there, and has vanished after twice
-/// `interval`: as in Redis.
+/// Returns Redis' keepalive settings: three probes after `interval` of silence, which detect a dead client after twice
+/// `interval`.
 fn keepalive(interval: Duration) -> TcpKeepalive {
     let between = (interval / 3).max(Duration::from_secs(1));
     TcpKeepalive::new()
@@ -297,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_has_vanished_is_gone_after_twice_the_time() {
+    fn keepalive_is_configured_with_three_probes_per_interval() {
         let asked = format!("{:?}", keepalive(Duration::from_secs(300)));
         for part in [
             "time: Some(300s)",

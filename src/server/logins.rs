@@ -1,5 +1,4 @@
-//! Logins, and the limits for connections that have not logged in: how long they may stay, how many they may be, and how
-//! fast they may guess.
+//! Authentication, and the limits for unauthenticated connections: their lifetime, their number and the rate of failed logins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,15 +19,15 @@ use crate::commands::node::connection::WRONG_PASSWORD;
 use crate::commands::{Call, CommandError, Session};
 use crate::config::Settings;
 
-/// Failed logins of one host as one user that cost nothing. Each further one adds [`DELAY_STEP`] to every login of that
-/// host as that user, right or wrong: else a reply that does not come at once would be as good as a refusal.
+/// The failed logins per host and user that cause no delay. Each further one adds [`DELAY_STEP`] to all their logins, including
+/// successful ones, since otherwise the delay itself would reveal a wrong password.
 const FREE_FAILURES: u32 = 10;
 const DELAY_STEP: Duration = Duration::from_millis(20);
 const MAX_DELAY: Duration = Duration::from_secs(1);
-/// Failures are forgotten after so long without another, and kept for so many pairs of a host and a user.
+/// The count of failed logins for a host and user is reset after this long without a failure.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 const MAX_GUESSERS: usize = 4096;
-/// The log hears of failures once in this time.
+/// Failed logins are logged at most once per this interval.
 const LOGGED_EVERY: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,7 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct LoginLimits {
     /// By host and user: how many failed, and when the last one did.
     failures: Mutex<Cache<u128, (u32, Instant)>>,
-    /// When the log last heard of a failure, and how many there were since.
+    /// When a failed login was last logged, and the number of failures since.
     logged: Mutex<(Option<Instant>, u64)>,
     /// Connections that have not logged in, by their id, and since when.
     pending: Mutex<BTreeMap<u64, Instant>>,
@@ -62,7 +61,7 @@ impl LoginLimits {
         }
     }
 
-    /// Notes a login; answers how long its reply waits.
+    /// Records a login attempt, and returns the delay for its reply.
     fn note(&self, address: &str, user: &[u8], failed: bool) -> Duration {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let guesser = xxh3_128(&[host.as_bytes(), b" ", user].concat());
@@ -77,7 +76,7 @@ impl LoginLimits {
         (DELAY_STEP * before.saturating_sub(FREE_FAILURES)).min(MAX_DELAY)
     }
 
-    /// The user is not named: people type their password there.
+    /// Logs a failed login. The user name is omitted, because people type their password there by mistake.
     fn log_failure(&self, address: &str) {
         let (last, count) = &mut *self.logged.lock();
         *count += 1;
@@ -136,7 +135,7 @@ impl Logins {
         &self.limits
     }
 
-    /// `AUTH` and `HELLO … AUTH`.
+    /// Implements `AUTH` and `HELLO … AUTH`.
     pub(super) fn log_in(
         &self,
         call: &Call,
@@ -161,7 +160,7 @@ impl Logins {
         match (accepted, &mut session.early) {
             (true, None) => {}
             (true, Some(early)) => *early = (Bytes::copy_from_slice(user), credential),
-            // The user may be one that this node has yet to hear of.
+            // A starting node may not have received this user yet.
             (false, Some(_)) => return Err(LOADING.into()),
             (false, None) => {
                 let denial = Denial::of(DenialReason::Auth, call.arg(0));
@@ -179,7 +178,7 @@ impl Logins {
         Ok(())
     }
 
-    /// `tls-auth-clients-user`. A client whose certificate names no user that is on stays `default`, as in Redis.
+    /// Implements `tls-auth-clients-user`. As in Redis, a client whose certificate names no enabled user stays `default`.
     pub(super) fn log_in_by_certificate(&self, session: &mut Session, name: &[u8]) {
         let accepted = session.log_in(self.accounts.users(), name, Credential::Certificate);
         if let Some(early) = &mut session.early {
@@ -221,7 +220,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn guessing_slows_down_one_host_for_one_user_until_it_stops() {
+    async fn failed_logins_delay_only_that_host_and_user_and_expire() {
         let logins = LoginLimits::new();
         let delays: Vec<_> = (0..100)
             .map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true))
@@ -244,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn in_a_crowd_the_oldest_go_but_each_has_a_moment() {
+    async fn oldest_excess_unauthenticated_clients_expire_after_a_grace_period() {
         let logins = LoginLimits::new();
         let timeout = Some(Duration::from_secs(60));
         (1..=5).for_each(|id| logins.set_pending(id, true));

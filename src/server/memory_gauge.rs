@@ -1,4 +1,4 @@
-//! The measures by which the [headroom](crate::memory) goes: cheap enough to be asked for every batch of requests.
+//! Memory measurements for the [memory limit](crate::memory), cheap enough for every batch of requests.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,22 +9,22 @@ use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 use super::observe::system;
 use crate::memory::{HEADROOM, MemoryGauge};
 
-/// Those of this process.
+/// Measures the memory of this process.
 pub(super) const GAUGE: MemoryGauge = MemoryGauge {
     resident,
     taken_by_thread,
 };
 
-/// How fast the process may grow, in bytes per microsecond: a reading holds until half of what was free could be gone.
+/// The assumed maximum growth, in bytes per microsecond. A measurement is cached until half of the free memory could be used up.
 const GROWTH: u64 = 4_096;
-/// The shortest and the longest time for which a reading holds, in microseconds. One takes about ten.
+/// The minimum and maximum time for which a measurement is cached, in microseconds. Measuring takes about 10 µs.
 const HOLDS: (u64, u64) = (500, 20_000);
 /// The time between two purges, in microseconds. Pages that were purged have to be faulted in again.
 const PURGE_PAUSE: u64 = 20_000;
 
 static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
 static RESIDENT: AtomicU64 = AtomicU64::new(0);
-/// In microseconds since [`BEGAN`].
+/// When the next measurement is due, in microseconds since [`BEGAN`].
 static NEXT_READING: AtomicU64 = AtomicU64::new(0);
 static NEXT_PURGE: AtomicU64 = AtomicU64::new(0);
 

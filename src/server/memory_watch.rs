@@ -17,7 +17,7 @@ use crate::node::Node;
 const WAKING_BYTES: u64 = 3 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The shares of a node with these settings on this machine.
+/// Returns the division of memory for these settings on this machine.
 pub fn memory_shares(config: &Config) -> MemoryShares {
     MemoryShares::within(
         system::total_memory(),
@@ -58,8 +58,7 @@ impl Server {
     }
 }
 
-/// Gives back free pages, cached rows and at last indexes if the process takes too much, and lets them grow again if it
-/// does not. Blocks.
+/// Under memory pressure, releases free pages, then cached rows, then indexes; otherwise lets them grow again. This call blocks.
 fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let replica = node.replica();
     let in_flight = replica.pages().budget().used() as u64;

@@ -1,19 +1,17 @@
 //! The client side of a node: connections, requests and replies.
 //!
-//! [`listener`] accepts clients, [`connection`] reads and writes, [`dispatch`] hands each request
-//! to its handler, and [`rename`] translates command names. [`pubsub`] holds subscriptions, and
-//! [`host`] is the node as commands see it. [`starting`] answers clients during startup,
-//! [`handover`] moves them away before shutdown, and [`slots`] tells them of nodes that have gone.
-//! [`observe`] has statistics, `MONITOR`, the slow log, latency spikes, hot keys, traces and
-//! cluster surveys. [`admin`] serves /metrics and /health over [`http`].
+//! [`listener`] accepts clients, [`connection`] reads and writes, [`dispatch`] passes each request to its handler, and [`rename`]
+//! translates command names. [`pubsub`] holds subscriptions, and [`host`] gives commands access to the server. [`starting`]
+//! answers clients during startup, [`handover`] moves them away before shutdown, and [`slots`] notifies them of nodes that have
+//! left. [`observe`] has statistics, `MONITOR`, the slow log, latency spikes, hot keys, traces and cluster surveys. [`admin`]
+//! serves /metrics and /health over [`http`].
 //!
-//! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
-//! `shared_state` keeps users, settings and numbers of subscribers equal on all nodes.
-//! [`follow`] and `migrate` send data to Redis servers.
+//! [`users`] stores the ACL users, `logins` authenticates clients, and `access` enforces their permissions. `shared_state`
+//! replicates users, settings and subscriber counts to all nodes. [`follow`] and `migrate` send data to Redis servers.
 //!
 //! [`Server`] consists of parts with private state. Each part receives only the parts that it uses, never the server.
 //!
-//! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
+//! This module does not operate on keys; it passes such commands to the coordinator.
 
 mod access;
 pub mod admin;
@@ -86,18 +84,17 @@ use self::shared_state::SharedState;
 use self::slots::Slots;
 use self::users::Accounts;
 
-/// Room on the disk of the data directory, in bytes; 0 before the first look.
+/// The space on the disk of the data directory, in bytes; 0 before the first measurement.
 #[derive(Debug, Clone, Default)]
 pub struct DiskSpace {
-    /// Free for this process.
+    /// The bytes available to this process.
     pub free: u64,
-    /// All there is.
     pub size: u64,
-    /// With less than this free only deletions are taken in.
+    /// With less free space than this, only deletions are accepted.
     pub least: u64,
 }
 
-/// What all connections of a node share.
+/// The state shared by all connections of a node.
 pub struct Server {
     /// The current node, which can be replaced while the server runs.
     current: CurrentNode,
@@ -114,7 +111,7 @@ pub struct Server {
     /// Connections that `MIGRATE` keeps.
     migrate_links: migrate::LinkPool,
     pubsub: Arc<PubSub>,
-    /// The clients that cache, and their keys.
+    /// The clients that use client-side caching, and their tracked keys.
     tracking: Arc<TrackingTable>,
     fallback_scripts: FallbackScripts,
     stats: Stats,
@@ -205,7 +202,7 @@ impl Server {
         server
     }
 
-    /// Serves what `node` has from now on.
+    /// Replaces the node that this server serves.
     pub fn switch_to(self: &Arc<Self>, node: Arc<Node>) {
         cluster_settings::configure(&node, &self.settings.config());
         node.coordinator
@@ -217,7 +214,7 @@ impl Server {
         former.coordinator.tracking.set_table(Arc::default());
         tracking.set_table(self.tracking.clone());
         self.cluster_settings.apply_again();
-        // A store that failed may have lost some.
+        // A failed store may have lost user records, so store all of them again.
         if let Err(error) = self.accounts.store_users(true) {
             tracing::warn!("the users could not be stored: {error}");
         }
@@ -279,7 +276,7 @@ impl Server {
         *self.disk.lock() = disk;
     }
 
-    /// The node as it is now. Call it once for steps that belong together.
+    /// Returns the current node. It can be replaced at any time, so related operations should share one result.
     pub fn node(&self) -> Arc<Node> {
         self.current.get()
     }
@@ -287,7 +284,7 @@ impl Server {
 
 fn run_id() -> String {
     let mut random = [0u8; 20];
-    // Without chance an id of zeros: it names this run to people, no more.
+    // Without randomness the id is all zeros, which is acceptable because it is only informational.
     let _ = getrandom::fill(&mut random);
     random.iter().map(|byte| format!("{byte:02x}")).collect()
 }

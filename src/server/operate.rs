@@ -1,7 +1,7 @@
-//! What an operator is told: members, hints, syncs, terms.
+//! Replies to operator commands about members, hints, anti-entropy and terms.
 //!
-//! Nodes are called by their names, times are whole milliseconds or microseconds, as a field's name says, and what is not
-//! known is nil; a field is never left out, so that every answer of a kind has the same shape.
+//! Nodes are identified by name, and times are integers in the unit of the field's name. Unknown values are nil and no field is
+//! omitted, so all replies of a kind have the same shape.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,10 +24,6 @@ use crate::replication::trace::shown;
 use crate::resp::Reply;
 
 impl Server {
-    /// Answers an operator.
-    ///
-    /// # Errors
-    /// The whole text for the client.
     pub(super) fn answer_operator(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         let begun = |result: Result<(), BackupError>| {
             result
@@ -207,7 +203,7 @@ fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
     ))
 }
 
-/// Answers how many pairs of a partition and another owner are to be compared now.
+/// Schedules immediate anti-entropy, and returns the number of (partition, peer) pairs to compare.
 fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
     let view = node.coordinator.view.load_full();
     let pairs = match scope {
@@ -236,7 +232,7 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
     Ok(int(pairs as u64))
 }
 
-/// What background work may take, and what for.
+/// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
     let throttle = &node.coordinator.throttle;
     let Slice {
@@ -295,7 +291,7 @@ fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
     ])
 }
 
-/// What the slow log has, latest first.
+/// Returns the slow log entries with their traces, newest first.
 fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
     Reply::array(slow.latest(count).into_iter().map(|entry| {
         Reply::map([
@@ -313,7 +309,7 @@ fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
     }))
 }
 
-/// Keys with commands a second, the hottest first.
+/// Returns keys with their commands per second, the hottest first.
 fn hot_keys(hot: &HotKeys) -> Reply {
     let hottest = hot.hottest(std::time::Instant::now());
     Reply::array(
@@ -323,7 +319,7 @@ fn hot_keys(hot: &HotKeys) -> Reply {
     )
 }
 
-/// A member as it describes itself, and what was decided about it.
+/// Returns the fields that a member announces, and its position in the layout.
 fn described(
     view: &ClusterView,
     members: &Membership,
@@ -397,7 +393,7 @@ fn believed(
     ]
 }
 
-/// How a node is called in answers: its name, or its id where that is not known.
+/// Returns the node's name, or its id if the name is unknown.
 pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
     node.map_or(Reply::Nil, |id| {
         let name = view
@@ -408,7 +404,7 @@ pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
     })
 }
 
-/// A pair of a partition and another owner, and how long ago it was compared: since this node started, if never.
+/// Describes a (partition, peer) pair, with the time since its last anti-entropy run, or since startup if there was none.
 fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
     pair.map_or(
         Reply::Nil,
@@ -429,7 +425,7 @@ fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
     )
 }
 
-/// What was compared with one other node.
+/// Summarizes the anti-entropy state with one peer.
 fn verified_with(view: &ClusterView, peer: NodeId, pairs: &[Unverified]) -> Reply {
     let shared = || pairs.iter().filter(|pair| pair.peer == peer);
     let oldest = shared().map(|pair| pair.age).max().unwrap_or_default();
@@ -457,7 +453,7 @@ pub(super) fn millis(time: Duration) -> Reply {
     int(time.as_millis() as u64)
 }
 
-/// Milliseconds since a moment; nil since none.
+/// Returns the milliseconds since `since_ms`, or nil if that is unset (0).
 fn age(since_ms: u64, now_ms: u64) -> Reply {
     if since_ms == 0 {
         Reply::Nil
@@ -472,7 +468,6 @@ mod tests {
     use crate::resp::Reply::{Bool, Int};
     use crate::server::testing::{run, server, server_among};
 
-    /// A field of a map.
     fn field(map: &Reply, name: &str) -> Reply {
         let Reply::Map(pairs) = map else {
             panic!("{map:?} is no map")
@@ -502,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_listed_with_what_this_node_knows_of_them_and_all_alike() {
+    fn dynamo_nodes_lists_every_member_with_the_same_fields() {
         let nodes = array(run(&server_among(2, "").0, "DYNAMO NODES"));
         assert_eq!(nodes.len(), 2);
         let (own, other) = (&nodes[0], &nodes[1]);
@@ -551,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_are_told_by_owner_and_in_sum() {
+    fn hints_are_reported_per_owner_and_in_total() {
         let server = server_among(2, "").0;
         let none = run(&server, "DYNAMO.HINTS");
         assert_eq!(
@@ -590,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_told_of_one_partition_or_of_all_that_are_owned() {
+    fn terms_are_reported_for_one_or_all_owned_partitions() {
         let server = server();
         assert_eq!(array(run(&server, "DYNAMO TERMS")).len(), 16);
         let node = server.node().me;
@@ -617,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn syncs_are_told_by_node_and_by_partition_and_begin_when_asked_for() {
+    fn syncs_are_reported_per_node_and_partition_and_can_be_requested() {
         let node = server_among(2, "").0;
         let status = run(&node, "DYNAMO SYNC");
         let nodes = array(field(&status, "nodes"));
@@ -661,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_of_syncs_says_what_background_work_may_take_and_why() {
+    fn sync_status_reports_the_background_throttle_and_repair_causes() {
         let status = run(&server(), "DYNAMO SYNC");
         let background = field(&status, "background");
         assert_eq!(field(&background, "reason"), Reply::bulk_static("idle"));

@@ -1,9 +1,9 @@
 //! This node's subscribers: their subscriptions, and the messages queued for each.
 //!
-//! A message is put into the inbox of each who listens, under one lock of the register, so that two messages arrive
-//! everywhere in one order. The connection writes what is in its inbox whenever it waits for requests. An inbox is
-//! bounded by `client-output-buffer-limit pubsub`: over the hard limit, or over the soft one for too long, its client is
-//! disconnected, as in Redis. What monitors are shown goes the same way, under the same limit: Redis has none for them.
+//! A message is queued in every subscriber's inbox before its delivery returns, so consecutive messages reach all subscribers in
+//! order. A connection writes its inbox whenever it waits for requests. As in Redis, a client is disconnected when its inbox
+//! exceeds the hard limit of `client-output-buffer-limit pubsub`, or the soft limit for too long. `MONITOR` output uses the same
+//! inbox and, unlike in Redis, the same limit.
 //!
 //! A SUBSCRIBE is confirmed after the messages received before it, an UNSUBSCRIBE after the last message of its
 //! channel.
@@ -30,13 +30,13 @@ use crate::replication::pubsub::publish::Audience;
 use crate::replication::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::resp::Reply;
 
-/// What a message takes in an inbox beside its text.
+/// The memory overhead of a queued message.
 const MESSAGE_BYTES: usize = 64;
 
 /// All subscribers of a node.
 pub struct PubSub {
     register: RwLock<Register>,
-    /// Whether there are monitors: every command asks.
+    /// Whether this node has `MONITOR` clients. Every command checks it.
     monitored: AtomicBool,
     subscribers: SubscriberCounts,
     settings: Arc<Settings>,
@@ -61,9 +61,9 @@ struct Subscriber {
 /// The messages that are queued for one client.
 pub struct Inbox {
     client: Arc<Client>,
-    /// A client of `sentinel-port` gets nothing that is published.
+    /// Clients of `sentinel-port` receive no published messages.
     is_sentinel: bool,
-    /// A client of `cluster-port` is not: it monitors each node by itself.
+    /// False for a client of `cluster-port`, which monitors each node separately.
     is_standalone: bool,
     waiting: Mutex<Waiting>,
     /// Notified when a message arrives.
@@ -73,14 +73,13 @@ pub struct Inbox {
 #[derive(Default)]
 struct Waiting {
     messages: VecDeque<Reply>,
-    /// Weight of the messages, and of those that are being written.
+    /// The size of the queued messages, excluding those that are being written.
     bytes: usize,
     writing: usize,
     unread: Unread,
 }
 
 impl PubSub {
-    /// Nobody listens yet; limits are those of `settings`.
     pub fn new(settings: Arc<Settings>) -> PubSub {
         PubSub {
             register: RwLock::default(),
@@ -155,7 +154,7 @@ impl PubSub {
         self.monitored.load(Ordering::Relaxed) || self.subscribers.is_monitored()
     }
 
-    /// Shows what another node has run.
+    /// Delivers `MONITOR` lines from another node.
     pub fn show_of_peer(&self, lines: &[Bytes]) {
         self.show_to(lines, |inbox| inbox.is_standalone);
     }
@@ -169,7 +168,7 @@ impl PubSub {
         }
     }
 
-    /// Has other nodes count a subscription, or no longer.
+    /// Adjusts the subscriber count that is shared with other nodes.
     fn count_subscription(&self, inbox: &Inbox, kind: Subscription, name: &Bytes, by: isize) {
         if !inbox.is_sentinel {
             self.subscribers.change(topic(kind, name), by);
@@ -199,7 +198,7 @@ impl PubSub {
             .map(|subscriber| subscriber.inbox.clone())
     }
 
-    /// A client has left. Returns whether it was a subscriber or a monitor at any time.
+    /// Removes a disconnected client. Returns whether it was ever a subscriber or monitor.
     pub fn forget(&self, id: u64) -> bool {
         if !self.register.read().clients.contains_key(&id) {
             return false;
@@ -241,8 +240,8 @@ impl PubSub {
         self.settings.config().pubsub_output_limit
     }
 
-    /// Sends an event to this node's subscribers, worded for each. On the other ports than `sentinel-port`, it goes only to
-    /// those that spell out its channel: an application that listens to `*` expects its own messages.
+    /// Sends a Sentinel event to this node's subscribers, formatted for each. Except on `sentinel-port`, only subscriptions to
+    /// the exact channel receive it: an application that subscribes to `*` expects only its own messages.
     pub fn send_sentinel_event(
         &self,
         channel: &'static str,
@@ -340,7 +339,7 @@ fn message_of(news: &News, pattern: Option<&Bytes>) -> Reply {
 }
 
 impl Register {
-    /// The subscriptions that a message fits, each with its pattern if it has one.
+    /// Returns the subscriptions that match a message, each with its pattern if it has one.
     fn receivers<'a>(
         &'a self,
         news: &'a News,
@@ -414,12 +413,12 @@ impl Inbox {
         }
     }
 
-    /// Disconnects the client if it leaves more unread than it may, or lags while the process has no memory left.
+    /// Disconnects the client if it exceeds its output limit, or lags while memory is exhausted.
     fn check(&self, waiting: &mut Waiting, limit: &OutputLimit) {
         let bytes = waiting.bytes.saturating_add(waiting.writing) as u64;
         let is_too_much = waiting.unread.is_too_much(bytes, limit);
         if is_too_much || waiting.bytes >= STEP && HEADROOM.is_exhausted() {
-            // What it was not sent it will never be sent: nothing more is kept for it.
+            // The queued messages will never be sent, so free them at once.
             waiting.messages = VecDeque::new();
             waiting.bytes = 0;
             let state = self.client.state.lock();
@@ -432,12 +431,12 @@ impl Inbox {
         }
     }
 
-    /// Waits until there is something in it.
+    /// Waits until a message arrives.
     pub async fn rung(&self) {
         self.bell.notified().await;
     }
 
-    /// Takes messages off it, in their order, until they weigh `most`. They count until [`Inbox::written`].
+    /// Dequeues messages until their size reaches `most`. They count against the limit until [`Inbox::written`].
     pub fn take(&self, most: usize) -> Vec<Reply> {
         let mut waiting = self.waiting.lock();
         let mut taken = Vec::new();
@@ -523,7 +522,7 @@ mod tests {
             })
         }
 
-        /// Last words of what a client has heard.
+        /// Returns the payloads of the messages that a client has received.
         fn received(&self, id: u64) -> Vec<String> {
             let inbox = self.pubsub.inbox(id).unwrap();
             let messages = inbox.take(usize::MAX);
@@ -551,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_hears_in_order_and_who_has_left_hears_nothing() {
+    fn subscribers_receive_messages_in_order_until_they_unsubscribe() {
         let stage = Stage::new("");
         assert!(stage.subscribe(1, Subscription::Channel, "a"));
         assert!(!stage.subscribe(1, Subscription::Channel, "a"));
@@ -584,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_channels_are_names_of_their_own() {
+    fn shard_channels_have_a_separate_namespace() {
         let stage = Stage::new("");
         stage.subscribe(1, Subscription::Shard, "a");
         stage.subscribe(2, Subscription::Channel, "a");
@@ -606,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_more_unread_than_the_hard_limit_is_disconnected() {
+    fn a_subscriber_over_the_hard_limit_is_disconnected() {
         let stage = Stage::new("client-output-buffer-limit pubsub 1000 0 0");
         stage.subscribe(1, Subscription::Channel, "a");
         let long: &'static str =
@@ -624,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stays_above_the_soft_limit_is_disconnected_and_who_comes_down_is_not() {
+    fn only_a_subscriber_that_stays_over_the_soft_limit_is_disconnected() {
         let stage = Stage::new("client-output-buffer-limit pubsub 0 100 0");
         stage.subscribe(1, Subscription::Channel, "a");
         stage.subscribe(2, Subscription::Channel, "a");

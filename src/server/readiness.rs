@@ -11,7 +11,7 @@ use crate::cluster::{DiskRoom, Subject};
 use crate::node::Node;
 use crate::replication::availability::Availability;
 
-/// What keeps this node from meeting others, in the words of its log.
+/// The logged reasons why this node cannot join its cluster or connect to a peer.
 #[derive(Default)]
 pub struct LinkFailures {
     joining: Mutex<Option<String>>,
@@ -37,12 +37,12 @@ impl LinkFailures {
     }
 }
 
-/// The text may come from a peer, and becomes a line of `INFO` or an error reply.
+/// Replaces control characters, because the text may come from a peer and is used in `INFO` or an error reply.
 fn one_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Why a node does not serve, or the next one should not be stopped yet.
+/// Why a node cannot serve commands, or why a rolling restart must not continue yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum Unready {
@@ -66,9 +66,6 @@ pub enum Unready {
 
 impl Server {
     /// Whether commands succeed at this node. That needs neither its own data nor its disk, if it can forward them.
-    ///
-    /// # Errors
-    /// Why not.
     pub fn health(&self) -> Result<(), Unready> {
         let node = self.node();
         self.check_serving(&node, node.coordinator.availability(node.health()))
@@ -91,7 +88,8 @@ impl Server {
         })))
     }
 
-    /// Whether a restart of this node is over. It waits for other nodes only if none may fail, and never for one that is down.
+    /// Checks that a rolling restart may continue after this node. Other live nodes matter only while the cluster tolerates no
+    /// failure.
     fn check_restarted(&self, node: &Node, available: Availability) -> Result<(), Unready> {
         self.check_serving(node, available)?;
         check_store(node)?;
@@ -115,7 +113,7 @@ impl Server {
         Ok(())
     }
 
-    /// What keeps the `chosen` members out of quorums, if anything does.
+    /// Describes why any of the `chosen` members cannot take part in quorums.
     fn ailing(&self, node: &Node, chosen: fn(&Standing) -> bool) -> Option<String> {
         let refusals = self.link_failures.refusals.lock();
         let describe = |Standing {
@@ -143,7 +141,7 @@ impl Server {
         (!all.is_empty()).then(|| one_line(&all.join(", ")))
     }
 
-    /// The lines of `INFO` by which the command line learns all this.
+    /// Returns the `INFO` fields for readiness and availability, which the command line reads.
     pub(super) fn readiness_facts(&self) -> Vec<(&'static str, String)> {
         let node = self.node();
         let available = node.coordinator.availability(node.health());

@@ -4,19 +4,19 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Member, Membership};
 use crate::node::Node;
 
-/// What a removal may cost, under this node's write quorums.
+/// The possible data loss from removing members, under this node's write quorums.
 #[derive(Default)]
 pub(super) struct RemovalLoss {
     /// Partitions that lose a write quorum of their copies.
     pub(super) at_risk: u64,
-    /// Those of them that lose all copies in some database.
+    /// Partitions that lose all copies in some database.
     pub(super) lost: u64,
     /// The members that stay and are down. Their copies count as kept.
     pub(super) down: Vec<String>,
 }
 
-/// The cost of going from the members of `view` to those of `after`; `None` if nobody is removed. Members that were
-/// removed earlier count too, until their partitions have other owners.
+/// Returns the possible data loss in going from the members of `view` to those of `after`; `None` if no member is removed.
+/// Members that were removed earlier count too, until their partitions have other owners.
 pub(super) fn removal_loss(
     node: &Node,
     view: &ClusterView,
@@ -26,7 +26,7 @@ pub(super) fn removal_loss(
     if !view.nodes.keys().any(is_removed) {
         return None;
     }
-    // An owner that has lost its disk may be waiting for the very members that are removed.
+    // An owner that has lost its disk has no copy either: it may be recovering from the members that are removed.
     let has_no_copy = |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts(**id);
 
     let mut loss = RemovalLoss::default();

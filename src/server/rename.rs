@@ -1,5 +1,4 @@
-//! `rename-command`: names that commands have for this node's clients. Only a client's own words are translated; what
-//! nodes send each other has the names that everybody knows.
+//! `rename-command`. Only client requests are translated; messages between nodes use the original names.
 
 use std::collections::HashMap;
 
@@ -10,15 +9,15 @@ use crate::commands::inner_at;
 use crate::commands::{Call, CommandError, Spec, find, lookup};
 use crate::resp::Arguments;
 
-/// Names in lower case: the name of the command that is meant, or none where a command was taken away.
+/// Maps a lowercase name to the original command name, or to `None` if the name is disabled.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Renames(HashMap<Vec<u8>, Option<&'static str>>);
 
 impl Renames {
-    /// The names that `pairs` of old and new name lead to, one after the other; none when there are no pairs.
+    /// Applies the (old name, new name) pairs in order. Returns `None` if there are no pairs.
     ///
     /// # Errors
-    /// As in Redis: the old name is no command's, or the new one is.
+    /// As in Redis, if the old name does not exist or the new name already does.
     pub fn of(pairs: &[(String, String)]) -> Result<Option<Renames>, String> {
         let mut renames = Renames::default();
         for (from, to) in pairs {
@@ -29,11 +28,10 @@ impl Renames {
         Ok((!pairs.is_empty()).then_some(renames))
     }
 
-    /// The command or subcommand that a client calls, however many arguments there are. The names in `args` become those
-    /// that everybody knows.
+    /// Looks up a command or subcommand without checking its arity, and restores the original names in `args`.
     ///
     /// # Errors
-    /// As [`lookup`]; a name that was given away is an unknown command.
+    /// As [`lookup`]. The old name of a renamed command is unknown.
     pub fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         self.translate(args, 0)?;
         let spec = lookup(args)?;
@@ -61,7 +59,7 @@ impl Renames {
         own.unwrap_or_else(|| find(name.as_bytes()).map(|spec| spec.name))
     }
 
-    /// Puts the known name in the place of the one at `at`.
+    /// Replaces `args[at]` with the command's original name.
     fn translate(&self, args: &mut Arguments, at: usize) -> Result<(), CommandError> {
         match args.get(at).and_then(|name| self.0.get(&lower(name))) {
             None => {}
@@ -119,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_no_way_around_it() {
+    fn dynamo_with_does_not_bypass_command_renames() {
         let server = server_and_store("rename-command get fetch\nrename-command dynamo d").0;
         run(&server, "set k v");
         assert_eq!(run(&server, "d with r 1 fetch k"), Reply::bulk_static("v"));
@@ -130,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_take_their_subcommands_along() {
+    fn renaming_a_command_applies_to_its_subcommands() {
         let server = server_and_store("rename-command config secret").0;
         assert!(matches!(run(&server, "secret get port"), Reply::Map(_)));
         assert!(run(&server, "config get port").is_error());
@@ -154,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn renames_that_cannot_be_are_refused() {
+    fn invalid_renames_are_rejected() {
         assert_eq!(of(&[]), Ok(None));
         assert_eq!(
             of(&[("gat", "x")]).unwrap_err(),

@@ -1,10 +1,10 @@
-//! Running a script for a client. It is one step wherever the cluster takes steps.
+//! Runs a script for a client, as one atomic step over any keys if the cluster supports that.
 //!
-//! Otherwise, where all its keys lie in one region it goes to their coordinator as one command; that is
-//! atomic. A script that names no keys lies where the first one does that it uses.
+//! Otherwise, a script whose keys are all in one region runs atomically at their coordinator. A script that declares no keys is
+//! routed by the first key that it uses.
 //!
-//! Any other runs here, [command by command](super::command_by_command). A script that turns out to need more than its
-//! draft reaches has done nothing by then, and starts over.
+//! Any other script runs on this node, [command by command](super::command_by_command). An atomic attempt that needs data outside
+//! its scope is discarded without effect, and the script restarts in that mode.
 
 use std::sync::Arc;
 
@@ -145,7 +145,7 @@ impl Calling {
         self.called.read_only || self.found.permissions.no_writes
     }
 
-    /// The name of the command that calls it.
+    /// Returns the name of the invoking command, such as `EVAL`.
     pub(super) fn command(&self) -> &[u8] {
         self.args.first().map_or(&[], |name| name)
     }
@@ -224,7 +224,7 @@ impl Calling {
         )
     }
 
-    /// Notes that it runs now, and holds no region.
+    /// Registers the script as running, without locking any data.
     pub(super) fn begin(&self) -> running::RunGuard {
         let ResolvedScript {
             program, function, ..
@@ -256,7 +256,7 @@ impl Calling {
         task
     }
 
-    /// Starts the script as one step over any keys, at the coordinator of the key `place`.
+    /// Starts the script atomically over any keys, at the coordinator of the key `place`.
     fn start_step(self, session: &Session, place: Option<Bytes>) -> Started {
         let task = self.task(session, &place.unwrap_or_default());
         let started = self
@@ -273,7 +273,7 @@ impl Calling {
         self.unless_it_wants_more(session, started)
     }
 
-    /// Runs the script again, command by command, if its draft turns out not to suffice.
+    /// Runs the script again, command by command, if the atomic attempt needed data outside its scope.
     fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
         match started {
             Started::Done(finished) if wants_more(&finished) => {
@@ -309,7 +309,7 @@ impl Calling {
     }
 }
 
-/// Ends a script at its first command, and keeps what key that is about.
+/// Aborts a script at its first command, and records that command's first key.
 struct FirstKeyProbe<'a> {
     session: &'a Session,
     read_only: bool,

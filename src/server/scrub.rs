@@ -1,6 +1,6 @@
-//! The scrub, which reads all stored data to find damage before a client does, and what operators are told of damage.
+//! The scrub, which reads all stored data to find damage before a client does, and the damage reports for operators.
 //!
-//! A scrub runs every `scrub-interval`, on request, and when a read has failed in a table that has yet to be found.
+//! A scrub runs every `scrub-interval`, on request, and after a failed read whose damaged table is not identified yet.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::replication::repair::large_values::ValueScope;
 use crate::resp::Reply;
 use crate::storage::{Change, DamagedPart, FileCheck, Space};
 
-/// The key in [`Space::Node`] of the time from which the interval counts, so that restarts do not put a scrub off.
+/// The key in [`Space::Node`] that stores the start of the scrub interval, so that restarts do not postpone a scrub.
 const SINCE_KEY: &[u8] = b"scrubbed";
 /// How often to check whether there is work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,7 +33,7 @@ struct State {
     is_wanted: bool,
     /// The [`totals`] when the last scrub began.
     began: [u64; 2],
-    /// The totals when it ended.
+    /// The [`totals`] when the last scrub ended.
     ended: [u64; 2],
     is_running: bool,
     error: Option<Fault>,
@@ -43,8 +43,8 @@ struct State {
 }
 
 impl State {
-    /// Whether there is no result yet. A read that began before a repair registers the replaced copy again, so a value counts
-    /// as damaged only after a repair has failed.
+    /// Returns whether a scrub or a first repair is pending. A read that began before a repair reports the old copy again, so a
+    /// value counts as damaged only after a repair has failed.
     fn is_busy<'a>(&self, mut damaged: impl Iterator<Item = &'a DamagedPart>) -> bool {
         let is_untried = |part: &DamagedPart| {
             matches!(part, DamagedPart::Value(_)) && !self.unrepaired.contains(part)
@@ -104,7 +104,7 @@ impl Scrubs {
         }
     }
 
-    /// Replaces the damaged values that reads have met, for as long as the process runs.
+    /// Repairs the damaged values that reads have detected, for as long as the process runs.
     pub async fn repair_loop(self: Arc<Self>) {
         let (mut pause, mut last) = (RETRY.0, Instant::now());
         loop {
@@ -144,14 +144,14 @@ impl Scrubs {
         flush_wal(node).await;
         self.check_files(node).await?;
         if node.replica().damage().first_file().is_some() {
-            // Values are found through the tables, and are replaced with them.
+            // Skip the check of large values: they are located through the damaged tables, and are replaced with them.
             return Ok(());
         }
         node.coordinator
             .value_scrubber()
             .check_values(ValueScope::All)
             .await?;
-        // The repair loop now looks at the register once more, and takes out what was replaced.
+        // Makes the repair loop check all damaged values again, and unregister those that were replaced.
         self.state.lock().unrepaired.clear();
         Ok(())
     }
@@ -168,7 +168,7 @@ impl Scrubs {
             let stepped = blocking(env, move || (check.next(), check)).await;
             let (step, rest) = stepped.ok_or(Fault::Stopped)?;
             check = rest;
-            // The files of a failed store may be on their way aside.
+            // Stop if the store has failed, because its files may be getting moved.
             node.replica().intake().check_sound()?;
             match step {
                 Some(Ok(bytes)) => node.coordinator.value_scrubber().note_scrubbed(bytes).await,
@@ -185,7 +185,7 @@ impl Scrubs {
         Ok(())
     }
 
-    /// `DYNAMO.SCRUB [NOW]`.
+    /// Implements `DYNAMO.SCRUB [NOW]`.
     pub(super) fn answer_scrub(&self, now: bool) -> Reply {
         let mut state = self.state.lock();
         if now {
@@ -212,7 +212,7 @@ impl Scrubs {
         ])
     }
 
-    /// Lines of `INFO`.
+    /// Returns the `INFO` fields about scrubs and damage.
     pub(super) fn damage_facts(&self) -> [(&'static str, String); 5] {
         let (state, node) = (self.state.lock(), self.current.get());
         let damage = node.replica().damage();
@@ -273,7 +273,7 @@ fn interval_start(node: &Node) -> u64 {
 fn restart_interval(node: &Node) -> u64 {
     let now_ms = node.coordinator.env.now_ms();
     let change = Change::put(Space::Node, SINCE_KEY, now_ms.to_be_bytes().to_vec());
-    // Without the row, the next scrub after a restart only comes at another time.
+    // A failure only changes the time of the first scrub after a restart.
     let _ = node.replica().committer().submit([change], &[]);
     now_ms
 }

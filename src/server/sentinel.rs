@@ -1,7 +1,7 @@
-//! Which node Sentinel clients are sent to, and the events that tell them of another one.
+//! Chooses the node that Sentinel clients use as master, and notifies them when it changes.
 //!
-//! Any node would do, so there is no election. Each node names the live one that coordinates most partitions, which saves
-//! most hops. Nodes with the same view name the same one, and the failure of a third node does not change it.
+//! Any node can act as master, so there is no election. Each node reports the live node that coordinates the most partitions,
+//! which minimizes forwarding. Nodes with the same view agree, and the failure of a third node does not change the choice.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -45,7 +45,7 @@ impl Sentinel {
         let (config, node) = (self.settings.config(), self.current.get());
         let view = node.coordinator.view.load();
         let master = self.master(&view, session.tls).map(|member| member.id);
-        // Members do not announce their Sentinel port. It is taken to lie as far from their client port as here.
+        // Members do not announce their Sentinel port, so assume the same offset from the client port as on this node.
         let own = config.sentinel_port.filter(|_| session.is_sentinel);
         let offset = own.map(|own| i32::from(own) - i32::from(config.client_port()));
         let nodes = view.nodes.values().filter_map(|standing| {
@@ -77,7 +77,8 @@ impl Sentinel {
         }
     }
 
-    /// A node that is cut off names none, so that it does not draw clients away from those that serve.
+    /// Chooses the master. A node without a write quorum returns `None`, so that it does not draw clients away from working
+    /// nodes.
     fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
         let live = view.nodes.values().filter(|standing| standing.live);
         let (member, _) = live
@@ -87,7 +88,7 @@ impl Sentinel {
                     health.ready,
                     health.votes,
                     view.led_by(member.id),
-                    // Where one node coordinates everything, the next by name takes over from it.
+                    // Break ties by name, which is also the order of succession when one node coordinates all partitions.
                     Reverse(member.name.clone()),
                 )
             })?;
@@ -99,10 +100,10 @@ impl Sentinel {
             .then_some(member)
     }
 
-    /// Tells subscribers whenever the master changes, for as long as the process runs.
+    /// Notifies subscribers whenever the master changes, for as long as the process runs.
     pub async fn watch_master(self: Arc<Self>) {
         let mut named = [(false, None::<Member>), (true, None)];
-        // A view that is held would keep a change of layout waiting.
+        // A strong reference to the cluster view would block layout changes.
         let mut seen = std::sync::Weak::new();
         loop {
             let view = self.current.get().coordinator.view.load_full();
@@ -129,7 +130,7 @@ impl Sentinel {
             self.pubsub.send_sentinel_event("+switch-master", |to| {
                 (to.tls == tls).then(|| format!("{name} {} {}", at(to, old), at(to, new)))
             });
-            // As after Sentinel's failover. node-redis follows this event, and not the other.
+            // Sentinel also sends `+slave` after a failover. node-redis reacts to it, but not to `+switch-master`.
             self.pubsub.send_sentinel_event("+slave", |to| {
                 let (old, new) = (at(to, old), at(to, new));
                 (to.tls == tls)
@@ -138,7 +139,8 @@ impl Sentinel {
         }
     }
 
-    /// Without a cluster secret, members know each other by a loopback address, although clients may come from elsewhere.
+    /// Returns the host at which the client can reach `member`. Without a cluster secret, members announce loopback addresses,
+    /// which remote clients cannot use.
     fn host_for<'a>(&self, session: &'a Session, member: &'a Member) -> &'a str {
         let is_loopback = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let is_out_of_reach = is_loopback(&member.host)

@@ -1,8 +1,8 @@
-//! What the servers of all nodes share, so that their clients see one Redis: [users](super::users),
-//! [settings](super::cluster_settings), the numbers of subscribers and monitors, and pauses.
+//! The state that all nodes share, so that clients see a single Redis: [users](super::users),
+//! [settings](super::cluster_settings), subscriber and monitor counts, and pauses.
 //!
-//! A change is sent to every live peer before its reply leaves, and a peer that is silent for `peer-timeout-ms` is left out.
-//! Except for a pause, it gets the change later: a node asks its peers before it serves, and they compare regularly.
+//! A change is sent to every live peer before the client's reply. A peer that does not respond within `peer-timeout-ms` is
+//! skipped. Except for a pause, it receives the change later, because nodes compare their state at startup and periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::storage::{Store, StoreError};
 /// How often nodes compare their settings and subscribers.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 
-/// What a command has changed.
+/// The kind of cluster-wide state that a command has changed.
 #[derive(Clone, Copy)]
 pub(super) enum SharedChange {
     Settings,
@@ -68,7 +68,7 @@ impl SharedState {
         self.accounts.read_users(store)
     }
 
-    /// Before the node serves: asks the others, then applies what was edited in its files.
+    /// At startup, fetches the peers' state and then applies edits of the local configuration files.
     pub async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
         let (users, ..) = tokio::join!(
             self.accounts.take_up_users(store),
@@ -79,7 +79,7 @@ impl SharedState {
         users
     }
 
-    /// Compares with the other nodes for as long as this one runs.
+    /// Periodically reconciles the shared state with the peers.
     pub async fn keep_equal(self: Arc<Self>) {
         tokio::spawn(self.accounts.clone().keep_users_equal());
         loop {
@@ -94,7 +94,7 @@ impl SharedState {
         }
     }
 
-    /// Holds back a reply until the live peers have what its command has changed.
+    /// Delays a reply until the live peers have received the command's change.
     pub(super) fn after_sharing(self: &Arc<Self>, change: SharedChange, reply: Reply) -> Started {
         let (this, node) = (self.clone(), self.current.get());
         if node.coordinator.view.load().is_alone() && !matches!(change, SharedChange::Settings) {
@@ -115,7 +115,7 @@ impl SharedState {
         }
     }
 
-    /// Does what a peer asks. Requests take effect before this returns, and so in their order.
+    /// Handles a peer's request. It takes effect before this function returns, so requests apply in order.
     pub(super) fn answer(
         self: Arc<Self>,
         from: NodeId,

@@ -21,9 +21,9 @@ use crate::commands::node::cluster_moves::notice;
 use crate::node::{CurrentNode, Node};
 use crate::resp::Reply;
 
-/// How many are kept: a client that was told of an older one gets a `MOVED`.
+/// The number of recent slot maps that are kept. A client with an older map gets a `MOVED` instead of a notification.
 const KEPT: usize = 16;
-/// How long nodes may take one after the other to see the same change, in milliseconds.
+/// The time window in which all nodes give the same slot change the same notification number.
 const SAME_MS: u64 = 10_000;
 /// How often to fetch the current node again, which may have been replaced.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,8 +87,7 @@ impl Slots {
         }
     }
 
-    /// The notice of moved slots that is due to a client, if any. Records in the session that it
-    /// was told.
+    /// Returns the notification of moved slots that is due to a client, if any, and records it in the session.
     pub(super) fn notice_for(&self, session: &mut Session) -> Option<Reply> {
         if session.notices == Notices::Off {
             return None;
@@ -101,11 +100,11 @@ impl Slots {
     }
 }
 
-/// The number of a notice. Clients hear of a change from every node and heed each number once, so
-/// all nodes derive the same number, and a new one if the change recurs later.
+/// Returns a notification's sequence number. Clients are notified by every node and deduplicate by number, so all nodes derive
+/// the same number, and a new one if the change recurs later.
 fn number(hash: u64, now_ms: u64) -> i64 {
     let text = [hash.to_be_bytes(), (now_ms / SAME_MS).to_be_bytes()].concat();
-    // As much as every language has whole numbers for.
+    // 53 bits, which every client language can represent exactly.
     (xxh3_64(&text) >> 11) as i64
 }
 
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_has_one_number_at_all_nodes_and_another_one_when_it_happens_again() {
+    fn notification_numbers_depend_on_the_slot_map_and_time_window() {
         assert_eq!(number(7, 20_000), number(7, 20_900));
         assert_ne!(number(7, 20_000), number(8, 20_000));
         assert_ne!(number(7, 20_000), number(7, 50_000));

@@ -1,4 +1,4 @@
-//! The steps that changes of shared state have in common: reaching the live peers, and reaching this node's disk.
+//! Helpers for sending a change of shared state to the live peers, and syncing it to disk.
 
 use futures_util::future::join_all;
 use tokio::time::timeout;

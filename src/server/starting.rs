@@ -1,12 +1,11 @@
-//! A node that starts: it reads its data, or waits for the cluster that it is to join, which may take as long as others need.
+//! Handles clients during startup, while the node loads its data or waits, possibly for long, to join its cluster.
 //!
-//! Clients are let in from the beginning, and told `LOADING` instead of being left without an
-//! answer: libraries know that word, wait and ask again, and those of a cluster turn to another
-//! node. As in Redis they may authenticate meanwhile, choose their protocol and name, and ask how
-//! the server does. A start that takes no longer than a moment is not worth an error: a client that
-//! connects then is kept waiting.
+//! Clients are accepted from the start and receive `LOADING`, on which libraries retry or turn to another node. As in Redis, they
+//! may meanwhile authenticate, set their protocol and name, and query the server's state. During the first seconds, new clients
+//! are delayed instead, so that a quick start causes no errors.
 //!
-//! A node that starts does not know its users yet. So nothing that needs a right is run, and logins are checked again later.
+//! A starting node has not loaded its ACL users yet. So it runs no command that needs a permission, and verifies logins again
+//! later.
 
 use std::sync::atomic::Ordering;
 
@@ -24,30 +23,30 @@ use crate::commands::{Call, CommandError, Session, Spec};
 pub(super) const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 
 impl Server {
-    /// Has clients told that the node is not there yet, until [`Server::open`].
+    /// Makes commands fail with `LOADING` until [`Server::open`].
     pub fn keep_closed(&self) {
         self.starting.store(true, Ordering::Relaxed);
     }
 
-    /// The node takes commands from now on.
+    /// Ends the startup phase, so that commands are served.
     pub fn open(&self) {
         *self.sampler.samples() = Samples::new();
         self.starting.store(false, Ordering::Release);
         self.opened.notify_waiters();
     }
 
-    /// Whether the node is not there yet.
+    /// Returns whether the node is still loading its data or joining its cluster.
     pub fn is_starting(&self) -> bool {
         self.starting.load(Ordering::Acquire)
     }
 
-    /// Refuses a call that has to wait for the node.
+    /// Returns `LOADING` for a command that is not allowed during startup.
     pub(super) fn admits_while_starting(
         &self,
         session: &Session,
         call: &Call,
     ) -> Result<(), CommandError> {
-        // It would be told that there is no password, and there may be one.
+        // `AUTH password` would report that no password is set, although one may still be loaded.
         let is_misled = || {
             call.spec.has(Mark::Authenticates)
                 && call.args.len() == 2
@@ -56,7 +55,7 @@ impl Server {
         if (self.is_starting() || session.early.is_some())
             && (!needs_no_node(call.spec) || is_misled())
         {
-            // Libraries compare the text, so only this store's own commands get another.
+            // Client libraries match on Redis' exact text, so only `DYNAMO` commands get a detailed message.
             return Err(match (call.spec.group, self.link_failures.joining()) {
                 (Group::Dynamo, Some(why)) => format!("LOADING {why}").into(),
                 _ => LOADING.into(),
@@ -91,7 +90,7 @@ impl Server {
         }
     }
 
-    /// Waits until the node is there, if that is a matter of a moment.
+    /// Waits for startup to finish, but at most until [`STARTUP_WAIT`] after the start.
     pub(super) async fn await_startup(&self) {
         let opened = self.opened.notified();
         if self.is_starting()
@@ -102,7 +101,7 @@ impl Server {
     }
 }
 
-/// Whether it is about the client's own connection, or asks what the server is.
+/// Returns whether the command concerns only the connection or server information, and so may run during startup.
 fn needs_no_node(spec: &Spec) -> bool {
     let is_harmless = matches!(spec.group, Group::Connection | Group::Transactions)
         || spec.has(Mark::WhileStarting);
@@ -116,7 +115,7 @@ mod tests {
     use crate::server::testing::{run, server};
 
     #[test]
-    fn a_node_that_starts_says_so_to_who_wants_more_than_to_introduce_himself() {
+    fn a_starting_node_replies_loading_except_to_setup_and_info_commands() {
         let server = server();
         server.keep_closed();
         for command in [

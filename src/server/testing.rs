@@ -1,4 +1,4 @@
-//! What tests of this room share: a node alone, in memory, without a disk and without peers.
+//! Test fixtures for this module: an in-memory node without reachable peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::resp::Reply;
 use crate::ring::Partitions;
 use crate::storage::{MemoryStore, SyncPolicy};
 
-/// A world with nobody else in it.
+/// An environment in which no peer is reachable.
 struct Nowhere;
 
 impl Env for Nowhere {
@@ -59,7 +59,7 @@ pub fn server_and_store(config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
     server_among(1, config)
 }
 
-/// A server of one node of a cluster of `members`, of which no other can be reached.
+/// Returns a server in a cluster of `members` nodes, where all other nodes are unreachable.
 pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
     let settings = Sources {
         stdin: Some(config.to_owned()),
@@ -134,7 +134,7 @@ pub fn server() -> Arc<Server> {
     server_and_store("").0
 }
 
-/// Runs a command that this node can evaluate, as a connection would: started, counted, not waited for.
+/// Runs a local command and records its statistics, without waiting for its commit.
 pub fn run(server: &Arc<Server>, command: &str) -> Reply {
     let mut args: crate::resp::Arguments = command
         .split(' ')

@@ -18,7 +18,7 @@ use crate::replication::Started;
 use crate::replication::tracking::{HoldBack, Invalidation, InvalidationQueue};
 use crate::resp::{Protocol, Reply, encode};
 
-/// What waits to be pushed to a connection. It is worded when it is written, since the protocol may change until then.
+/// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.
 #[derive(Default)]
 pub struct Mailbox {
     has_mail: AtomicBool,
@@ -40,12 +40,11 @@ impl Mailbox {
         self.has_mail.load(Ordering::Acquire)
     }
 
-    /// The connection is ending.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
     }
 
-    /// Appends all that waits to a connection's output.
+    /// Moves all queued invalidations to the connection's output.
     #[cold]
     pub(super) fn empty_into(&self, session: &Session, out: &mut BytesMut) {
         self.has_mail.store(false, Ordering::Release);
@@ -79,7 +78,8 @@ impl Mailbox {
     }
 }
 
-/// Whether a client's script is to return the keys that it reads. A report would hide them in its own reply.
+/// Returns whether a script must also return the keys that it reads, for client tracking. A quorum report wraps the reply, and
+/// would hide them.
 pub(super) fn lists_reads(session: &Session, quorum: Quorum) -> bool {
     let tracking = session.tracking.as_ref();
     tracking.is_some_and(|it| it.remembers() && it.is_supported && !quorum.report)
@@ -93,7 +93,7 @@ impl Server {
         self.tracking.disable(session.id);
     }
 
-    /// Enters a client with new options, and replies once the changes of all nodes arrive here.
+    /// Registers a client's tracking options, and replies once this node is subscribed to the changes of all nodes.
     pub(super) fn start_tracking(
         &self,
         session: &Session,
@@ -152,7 +152,8 @@ impl Server {
                 table.remember(id, call.keys());
             }
         } else if quorum.writer.is_none() {
-            // Another node's report may come after the reply, and the client is to see its own write at once.
+            // A remote coordinator's invalidation may arrive after the reply, so invalidate locally: the client must see its own
+            // write.
             let (coordinator, view) = (&node.coordinator, node.coordinator.view.load());
             let elsewhere = call.keys().filter(|key| {
                 view.coordinator(coordinator.region_of(session.db, key).partition) != Some(view.me)

@@ -1,14 +1,14 @@
-//! Keeping the users: on this node's disk, equal on all nodes, and in step with the files that declare them.
+//! Stores the ACL users, replicates them to all nodes, and reconciles them with the configuration files.
 //!
-//! A change is synced here and sent to every live node before its reply leaves. Several times a second nodes compare digests
-//! and exchange all records if those differ, which reaches nodes that were away. A node that joins gets the records in its
-//! handshake, and one that starts asks the others before it serves.
+//! A change is synced to disk and sent to every live node before the client's reply. Several times a second, nodes compare
+//! digests and exchange all records if they differ, which updates nodes that were down. A joining node receives the records in
+//! its handshake, and a starting node fetches them before it serves.
 //!
-//! Files are one more way to make a change: at its start a node applies what was edited in its files since it last read
-//! them. So an old file undoes nothing that was changed in the cluster meanwhile. A start removes no user.
+//! At startup, a node applies only the edits made to its files since it last read them. So an outdated file does not revert
+//! changes made in the cluster. Startup never removes a user.
 //!
-//! Users are not rows, because a node needs all of them before its first command, even without a quorum. Rights are
-//! checked at the client's node; a script carries its user's name to the node that runs it.
+//! Users are not replicated like data, because a node needs all of them before its first command, even without a quorum.
+//! Permissions are checked at the client's node; a script carries its user's name to the node that runs it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -146,8 +146,8 @@ impl Accounts {
         })
     }
 
-    /// Ends the connections that a change of users leaves no right to stay, but that of the client that made it, which
-    /// gets its reply first.
+    /// Closes the connections whose user was deleted or lost a subscribed channel. The client `but`, which made the change, gets
+    /// its reply first.
     pub(super) fn enforce(&self, but: Option<u64>) {
         self.users_changed.send_replace(());
         for client in self.clients.all() {
@@ -164,7 +164,7 @@ impl Accounts {
         }
     }
 
-    /// Counts a refusal and adds it to `ACL LOG`. `user` is not the session's where a login failed.
+    /// Counts a denial and adds it to `ACL LOG`. For a failed login, `user` is the attempted name.
     pub(super) fn log_denial(
         &self,
         session: &Session,
@@ -174,7 +174,7 @@ impl Accounts {
         context: CallSite,
     ) {
         metrics::ACCESS_DENIED.increment(denial.reason.word());
-        // The client of a script may be another node's.
+        // A script's client may be connected to another node.
         let known = self
             .clients
             .get(session.id)
@@ -221,7 +221,7 @@ impl Accounts {
         })
     }
 
-    /// Takes in what a peer knows.
+    /// Merges and stores the user records received from a peer.
     pub(super) fn merge_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
         let changed = self.users.merge(records);
         for record in changed.iter().filter(|record| record.is_in_conflict()) {
@@ -247,7 +247,7 @@ impl Accounts {
     }
 
     pub(super) async fn spread_users(&self) -> Result<(), StoreError> {
-        // A command whose records another one has taken along waits here until they have arrived.
+        // If a concurrent call is already sending this command's records, the lock waits for their delivery.
         let _turn = self.spreading.lock().await;
         let records = self.users.take_unsent();
         let stored = self.store_users(false);
@@ -268,7 +268,7 @@ impl Accounts {
         sync_store(&self.current.get()).await.unwrap_or(Ok(()))
     }
 
-    /// Takes in what the peer answers, and returns its digest.
+    /// Sends a request, merges the user records in the response, and returns the peer's digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
         let time_limit = self.current.get().options().peer_timeout;
         let call = self.current.get().coordinator.env.call(peer, request);
@@ -313,7 +313,7 @@ impl Accounts {
         }
     }
 
-    /// Before the node serves: hears the others, then applies what was edited in its files.
+    /// At startup, fetches the peers' users and then applies edits of the local configuration files.
     pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
         join_all(
             live_peers(&self.current)
@@ -329,7 +329,7 @@ impl Accounts {
             .map_err(damaged)?;
         let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
-            // A line that means less only because `acl-pubsub-default` is absent was not edited.
+            // A rule that grants fewer channels only because `acl-pubsub-default` is unset does not count as edited.
             let as_before = self.settings.user_with_all_channels(name);
             let as_before = as_before.filter(|user| noted.get(name) == Some(&digest(user)));
             noted.insert(name.clone(), digest(as_before.unwrap_or(user)));
@@ -349,7 +349,8 @@ impl Accounts {
                 );
             }
         }
-        // A forgotten flag or an empty mount looks like a removed line, and removing `default` would open all nodes.
+        // Missing users are kept: a forgotten flag or an empty mount looks like a removed line, and removing `default` would
+        // disable authentication on all nodes.
         let absent = noted.keys().filter(|name| !declared.contains_key(*name));
         for name in absent.filter(|name| self.users.get(name).is_some()) {
             let name = name.escape_ascii();
@@ -357,7 +358,7 @@ impl Accounts {
                 "User '{name}' is no longer in this node's files, and stays as it is: ACL LOAD or ACL DELUSER removes a user"
             );
         }
-        // A password that is taken out of one node's file must not open all nodes.
+        // Removing the password from one node's file must not disable authentication on all nodes.
         let password = requirepass(&self.settings.config());
         let password_before = store.get(Space::Node, DECLARED_PASSWORD)?;
         let edited = password_before
@@ -371,7 +372,7 @@ impl Accounts {
                 "This node had a requirepass at an earlier start and has none now: its clients need no password"
             );
         }
-        // What is absent stays noted, so that its return does not count as an edit and undo later changes.
+        // Keep the digests of missing users, so that their reappearance does not count as an edit and revert later changes.
         self.note(DECLARED, write_digests(&noted));
         if password.is_some() || password_before.is_none() {
             self.note_declared_password();
@@ -382,7 +383,7 @@ impl Accounts {
         Ok(())
     }
 
-    /// Remembers what the files say now.
+    /// Stores the digests of the users in the files, to detect later edits.
     fn note_declared(&self, declared: &Declared) {
         self.note(DECLARED, write_digests(&digests(declared)));
     }
@@ -394,7 +395,7 @@ impl Accounts {
         );
     }
 
-    /// The records go first: an edit must not count as applied when they are lost.
+    /// Stores a digest after the user records, so that an edit never counts as applied if its records are lost.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
         let submit = |_| {
             self.current
@@ -408,7 +409,7 @@ impl Accounts {
         }
     }
 
-    /// `ACL LOAD`.
+    /// Implements `ACL LOAD`.
     pub(super) fn load_acl_file(&self) -> Result<(), String> {
         let config = self.settings.config();
         let declared = config::users::read_file(
@@ -431,7 +432,7 @@ impl Accounts {
         Ok(())
     }
 
-    /// `ACL SAVE`.
+    /// Implements `ACL SAVE`.
     pub(super) fn save_acl_file(&self) -> Result<(), String> {
         let users = self.users_to_write().collect();
         config::users::write_file(self.settings.config().acl_file.as_ref().ok_or(NO_FILE)?, &users).map_err(|why| {

@@ -1,8 +1,8 @@
-//! Addresses that change hands.
+//! Simulates nodes that restart at new addresses, including those of other nodes.
 //!
-//! In a run with [`Faults::moves`](super::config::Faults::moves), a message reaches the node that its sender has linked to, which need not be
-//! the one that it meant. Nodes dial the addresses that they know. The product's code admits the dialler, checks who has
-//! answered, and says where to search; only sockets and secrets are left out.
+//! With [`Faults::moves`](super::config::Faults::moves), a message reaches the node that its sender actually connected to, which
+//! may not be the intended one. Admission, identity checks and address discovery run production code; only sockets and secrets
+//! are omitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,24 +23,24 @@ use crate::env::Env;
 use crate::node::{Node, Reception};
 use crate::peer::handshake::check_sender;
 
-/// The host of all nodes: their ports tell them apart.
+/// The host name shared by all simulated nodes, which differ only by port.
 pub(super) const HOST: &str = "sim";
 
-/// How many more addresses than machines there are.
+/// The number of spare addresses that no machine uses.
 const VACANT: usize = 2;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const DIAL_PAUSE: Duration = Duration::from_millis(50);
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 
-/// Where machines are, and where their links lead.
+/// The machines' addresses and the connections between them.
 #[derive(Default)]
 pub(super) struct Addresses {
     /// The ports that differ from [`first_port`], by machine.
     ports: BTreeMap<usize, u16>,
     /// The `join` list of all nodes.
     join: Vec<String>,
-    /// For each node that dials: the member that a link is meant for, and the node at its other end.
+    /// For each dialling node: a map from the intended peer to the node that it actually connected to.
     links: BTreeMap<NodeId, BTreeMap<NodeId, NodeId>>,
 }
 
@@ -49,20 +49,20 @@ fn first_port(at: usize) -> u16 {
 }
 
 impl Addresses {
-    /// A machine's port. Its first life has the first port, which is what founders know of each other.
+    /// Returns a machine's port. The first incarnation uses the initial port, which the founding members know.
     pub fn port(&self, at: usize, incarnation: u64) -> u16 {
         let moved = self.ports.get(&at).filter(|_| incarnation > 1);
         moved.copied().unwrap_or(first_port(at))
     }
 
-    /// The node that receives what `from` sends to `to`; none without a link.
+    /// Returns the node that actually receives messages from `from` to `to`; `None` without a link.
     pub fn route(&self, from: NodeId, to: NodeId) -> Option<NodeId> {
         self.links
             .get(&from)
             .map_or(Some(to), |links| links.get(&to).copied())
     }
 
-    /// Closes the links to a node that has ended.
+    /// Closes the links to a stopped node.
     pub fn close_links_to(&mut self, id: NodeId) {
         for links in self.links.values_mut() {
             links.retain(|_, end| *end != id);
@@ -71,7 +71,7 @@ impl Addresses {
 }
 
 impl World {
-    /// Swaps the addresses of two machines that are down. A number from [`World::len`] on stands for a vacant address.
+    /// Swaps the addresses of two stopped machines. An index of [`World::len`] or more denotes a spare address.
     pub fn swap_addresses(&self, one: usize, other: usize) {
         let mut addresses = self.net.addresses.lock();
         let ports = [other, one].map(|at| addresses.port(at, u64::MAX));
@@ -87,7 +87,7 @@ impl World {
 }
 
 impl Source {
-    /// Some or all nodes end, and return one by one, at each other's addresses or at vacant ones.
+    /// Repeatedly stops some or all nodes and restarts them one by one at swapped or spare addresses.
     pub(super) async fn moves(mut self) {
         let vacant = self.world.len()..self.world.len() + VACANT;
         self.world.set_join_list(0..vacant.end);
@@ -118,7 +118,7 @@ impl Source {
     }
 }
 
-/// Makes the links of one life of a node.
+/// Opens the peer connections of one incarnation of a node.
 #[derive(Clone)]
 pub(super) struct Dialler {
     net: Arc<Net>,
@@ -128,7 +128,7 @@ pub(super) struct Dialler {
 }
 
 impl Dialler {
-    /// From now on `node` reaches only the peers that it has dialled.
+    /// Starts dialling. Afterwards `node` reaches only the peers that it has connected to.
     pub fn start(world: &World, node: &Arc<Node>, env: &Arc<SimEnv>) {
         world
             .net
@@ -205,18 +205,18 @@ impl Dialler {
         }
     }
 
-    /// A handshake. Returns the node that has welcomed this one, and the members that it knows.
+    /// Performs a handshake. Returns the id and the membership of the accepting node.
     async fn dial(&self, address: &str) -> Option<(NodeId, Membership)> {
         let me = self.node.me;
         let (acceptor, env) = self.net.listener(me, address)?;
         let (answer, answered) = oneshot::channel();
         let (members, member) = (acceptor.members.clone(), self.node.member()?);
         env.spawn(Box::pin(async move {
-            // The dialler may have given up.
+            // The dialling node may have timed out.
             let _ = answer.send(members.admit(member, false).await);
         }));
         let reception = timeout(DIAL_TIMEOUT, answered).await.ok()?.ok()?.ok()?;
-        // The acceptor may have ended, or been cut off, meanwhile.
+        // The accepting node may have stopped or become unreachable meanwhile.
         self.net
             .listener(me, address)
             .filter(|(node, _)| Arc::ptr_eq(node, &acceptor))?;
@@ -225,7 +225,7 @@ impl Dialler {
             Reception::New => None,
             Reception::Known(former) => Some(former),
             Reception::Dismissed(why) => {
-                // No simulated node has a twin.
+                // Simulated nodes never share an id, so rejecting a current member is a bug.
                 if membership.present().any(|member| member.id == me) {
                     self.net
                         .oracle

@@ -1,6 +1,5 @@
-//! Ambushes: faults at the owners of one partition, in the order that hurts most. One fault seldom
-//! exposes a bug. It shows when the owners that have a write are gone just as others, which believe
-//! that they are current, are asked.
+//! Ambushes: worst-case sequences of faults aimed at the owners of one partition. A single fault rarely exposes a bug. Bugs show
+//! when the owners that have a write disappear just as stale owners are queried.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use super::net::Cut;
 use super::world::Crash;
 use crate::base::id::{Db, NodeId, Partition, Region};
 
-/// How long a change of owners may take that is waited for, and how often to look.
+/// How long to wait for an ownership change, and the polling interval.
 const HANDING_OVER: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -20,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 type Ways = Vec<(NodeId, NodeId)>;
 
 impl Source {
-    /// Runs one ambush after another.
+    /// Runs random targeted fault sequences in a loop.
     pub(super) async fn ambushes(mut self) {
         loop {
             self.pause(200, 1_500).await;
@@ -41,8 +40,8 @@ impl Source {
         }
     }
 
-    /// Some owners miss what W others, or fewer, acknowledge. Those others are then cut off, except
-    /// one that crashes, forgets what it may forget, and meets the owners that missed the writes.
+    /// Isolates some owners while at most W others acknowledge writes. Then isolates those others, except one, which crashes with
+    /// any permitted data loss and joins the stale owners.
     async fn relay(&mut self, mut owners: Vec<usize>) {
         let write = self.world.config.write_quorum();
         let enough = self.rng.chance(0.7);
@@ -56,7 +55,7 @@ impl Source {
         }
         let ignorant = owners.split_off(know.min(owners.len().saturating_sub(1)).max(1));
         let sick = self.world.config.faults.sick_disks && self.rng.chance(0.5);
-        // The owner that coordinates the others must be able to write.
+        // Break the last owner's disk, since the coordinator must remain able to write.
         let last = if sick {
             owners.len() as u64 - 1
         } else {
@@ -81,9 +80,8 @@ impl Source {
         self.heal(after);
     }
 
-    /// An ambush while owners change: some old owners have missed what the others acknowledged, and
-    /// those others go away as soon as they have handed it over. That exposes a new owner that did
-    /// not really take the data over, or that writes passed by.
+    /// Injects faults during an ownership change: some old owners miss writes, and the up-to-date owners become unreachable right
+    /// after the handoff. This exposes a new owner that did not copy the data or missed writes.
     pub(super) async fn hand_over(&mut self) {
         let partition = Partition(
             self.rng
@@ -109,12 +107,12 @@ impl Source {
             .filter(|at| !owners.contains(at))
             .collect::<Vec<_>>();
         self.world.count("ambush of those who hand over");
-        // Others see both, so that a change can go on.
+        // The other nodes reach both groups, so the layout change can proceed.
         let before = self.cut(self.ways_between(&owners, &ignorant));
         self.pause(200, 1_200).await;
         let former = self.seen_by(&strangers, region);
         for _ in 0..3 {
-            // Not everyone can be told.
+            // Try several times, since the randomly chosen node may be down or refuse.
             self.take_from(leaver, region.db);
             self.pause(5, 50).await;
         }
@@ -124,7 +122,7 @@ impl Source {
         }
         let after = self.cut_off(&owners);
         self.heal(before.into_iter().filter(|way| !after.contains(way)));
-        // Until others coordinate, and for a while after that.
+        // Wait for the failover, and then a little longer.
         sleep(self.world.config.options.failure_timeout).await;
         self.pause(500, 2_500).await;
         if self.rng.chance(0.3) {
@@ -134,7 +132,7 @@ impl Source {
         self.weigh(self.world.id(leaver), 1);
     }
 
-    /// The owners of a region as each of these nodes knows them.
+    /// Returns the owners of a region according to each of `nodes`.
     fn seen_by(&self, nodes: &[usize], region: Region) -> Vec<Vec<NodeId>> {
         let views = nodes
             .iter()
@@ -145,7 +143,7 @@ impl Source {
             .collect()
     }
 
-    /// A way to end that forgets something, if nodes may.
+    /// Picks a kind of crash, preferring the enabled kinds that lose data.
     fn forgetting(&mut self) -> Crash {
         let Faults {
             power_cuts,
@@ -169,9 +167,8 @@ impl Source {
         ways.get(at).copied().unwrap_or(Crash::Kill)
     }
 
-    /// The first owner and another do not hear each other, so that both coordinate, each for a part
-    /// of the nodes that are not owners; the owners between them hear all, and start again
-    /// meanwhile.
+    /// Disconnects the first owner from another, so that both coordinate, each for some of the non-owners. The remaining owners
+    /// reach all nodes and restart meanwhile.
     async fn bridge(&mut self, mut owners: Vec<usize>) {
         if owners.len() < 2 {
             return;
@@ -219,7 +216,7 @@ impl Source {
         self.heal(cut);
     }
 
-    /// All owners are away, and come back one by one.
+    /// Kills or isolates all owners, then brings them back one by one.
     async fn vacate(&mut self, owners: &[usize]) {
         self.world.count("ambush on all owners");
         let ends = self.rng.chance(0.5);

@@ -1,7 +1,7 @@
 //! Failed [assertions](crate::base::invariant) of simulated nodes.
 //!
-//! They are collected for the thread, where no task can swallow them, and the node goes on. So a run also shows what the
-//! checkers make of the same bug, and other seeds are not disturbed.
+//! Failures are collected per thread, so no task can swallow them, and the node keeps running. A run thus also shows whether the
+//! checkers detect the same bug, and other seeds are unaffected.
 
 use std::cell::RefCell;
 
@@ -11,7 +11,7 @@ use crate::base::invariant::{self, Violation};
 struct Collected {
     /// The first failure of each assertion.
     failed: Vec<Violation>,
-    /// How many of them were taken.
+    /// How many entries of `failed` have already been returned by `take`.
     taken: usize,
     /// A bug is planted, so failures are expected.
     is_planted: bool,
@@ -39,7 +39,7 @@ pub fn watch<T>(simulation: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The assertions that have failed for the first time since the last call.
+/// Returns the assertions that have failed for the first time since the last call.
 pub fn take() -> Vec<String> {
     COLLECTED.with_borrow_mut(|all| {
         let from = std::mem::replace(&mut all.taken, all.failed.len());

@@ -1,5 +1,5 @@
-//! What must hold once everything is calm: owners are equal in every respect, each is what its disk would make of it, and
-//! the causal invariants hold.
+//! Checks that run after all faults have healed: replicas are identical, in-memory state matches the disk, and the causal
+//! invariants hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ struct Held {
 /// A region and its owners' nodes.
 type Owned = (Region, Vec<Arc<Node>>);
 
-/// Every region with its owners.
+/// Returns every region with its owners.
 fn regions(world: &World) -> Result<Vec<Owned>, String> {
     let nodes: BTreeMap<NodeId, Arc<Node>> = (0..world.len())
         .filter_map(|at| world.node(at))
@@ -67,7 +67,7 @@ fn regions(world: &World) -> Result<Vec<Owned>, String> {
     Ok(all)
 }
 
-/// Whether all owners of every region are equal.
+/// Checks that all owners of each region hold identical state.
 pub fn converged(world: &World) -> Result<(), String> {
     for (region, owners) in regions(world)? {
         let mut held = Vec::new();
@@ -152,8 +152,7 @@ pub fn agree(world: &World) -> Result<(), String> {
                 node.me
             ));
         }
-        // A partition that the founder has coordinated since it was alone needs no term until a
-        // node claims one.
+        // A partition that the founding node has always coordinated has no term until a node claims one.
         if nodes
             .iter()
             .all(|node| node.replica().terms().latest(partition) == Term::NONE)
@@ -178,9 +177,9 @@ pub fn agree(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Where no clock is set wrong, no node finds another's farther off than it has drifted, however long messages waited.
+/// Checks that, without injected clock skew, measured clock offsets stay within the drift regardless of message delays.
 pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
-    // Each by up to a thousandth.
+    // Each of the two clocks drifts by up to 0.1%.
     let drifted = 2 * world.net.now_ms().div_ceil(1_000);
     for (node, _) in (0..world.len())
         .filter_map(|at| world.node(at))
@@ -198,7 +197,7 @@ pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether what each node says of its rows (clock, tree, counts) is what its rows say.
+/// Checks that each owner's region clock covers every version in its stored rows.
 pub fn sound(world: &World) -> Result<(), String> {
     for (region, owners) in regions(world)? {
         for owner in owners {
@@ -239,7 +238,7 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether anything stored expires within `time`, or has expired, by its owner's clock.
+/// Returns whether any stored data has expired or expires within `time`, by its owner's clock.
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let ends = |region: Region, owner: &Node| {
         let until = owner.coordinator.env.now_ms() + time.as_millis() as u64;
@@ -250,7 +249,7 @@ pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
         .any(|(region, owners)| owners.iter().any(|owner| ends(*region, owner))))
 }
 
-/// Whether every node lists and counts exactly the keys that are there.
+/// Checks that `SCAN` and `DBSIZE` on every node match the number of stored keys.
 pub async fn listed(world: &World) -> Result<(), String> {
     for db in (0..world.config.options.databases).map(|db| Db(db as u8)) {
         let there: u64 = regions(world)?
@@ -276,7 +275,7 @@ pub async fn listed(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Rows of a database that are stored at first owners and that nobody lists.
+/// Returns the rows stored at each region's first owner whose keys are missing from `listed`.
 fn not_listed(
     world: &World,
     db: Db,
@@ -309,7 +308,7 @@ fn not_listed(
     Ok(missing)
 }
 
-/// All keys, as SCAN lists them.
+/// Lists all keys with `SCAN`.
 async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, String> {
     let mut cursor = Bytes::from_static(b"0");
     let mut found = BTreeSet::new();
@@ -337,7 +336,7 @@ async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, Strin
     }
 }
 
-/// The cell of a key at its first owner.
+/// Returns the versions of a key at its first owner.
 pub fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, String> {
     let partition = world.config.partitions.of_key(key);
     let region = Region { db, partition };
@@ -379,7 +378,7 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
     })
 }
 
-/// The hash of a clock that has seen nothing, as digests have it.
+/// Returns the hash of an empty clock, as used in digests.
 fn empty_clock() -> u64 {
     let mut clock = Vec::new();
     Clock::new().put(&mut clock);
@@ -414,7 +413,7 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .collect())
 }
 
-/// A stored row without what its replica knows for itself; nothing if there is nothing else.
+/// Re-encodes a stored row without its replica-local metadata. The result is empty if the row has no versions.
 fn replicated_part(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
     let mut cell = Cell::read_stored(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
     load_stored(&**replica.store(), &mut cell).map_err(|fault| fault.to_string())?;

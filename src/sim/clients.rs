@@ -1,5 +1,5 @@
-//! Clients: each sends one command after the other to whichever node it likes, as a connection of that node would, and
-//! writes down what it did and what it was told. What they send is in [`workload`](super::workload).
+//! Simulated clients. Each sends commands sequentially to random nodes and records them with their replies.
+//! [`workload`](super::workload) generates the commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,33 +31,31 @@ use crate::resp::{Arguments, Reply};
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A client.
 pub struct SimClient {
     pub(super) world: Arc<World>,
     pub(super) history: Arc<Mutex<History>>,
     pub(super) rng: Rng,
     pub(super) number: usize,
     pub(super) written: u64,
-    /// By key: the context it read last, and what it had seen with it.
+    /// For each key: the causal context and the values of the client's last read.
     pub(super) contexts: BTreeMap<SimKey, (Bytes, BTreeSet<Bytes>)>,
-    /// By key: the token with which it holds, or may hold, that lock.
+    /// For each lock key: the token with which the client holds, or may hold, the lock.
     pub(super) locks: BTreeMap<SimKey, Bytes>,
-    /// By key: entries that it was given and has not acknowledged, with their ids.
+    /// For each stream: the entries that the client has received but not acknowledged, with their ids.
     pub(super) received: BTreeMap<SimKey, Vec<(Bytes, Bytes)>>,
-    /// What its commands ask for.
+    /// The quorum that the client's commands request.
     pub(super) quorum: Quorum,
-    /// Its last write.
+    /// The client's last write.
     pub(super) wrote: Option<(Region, Dot)>,
 }
 
-/// What came of a command.
+/// The result of a command as the client sees it.
 #[derive(Debug)]
 pub struct ClientResult {
-    /// What is certain.
     pub outcome: Outcome,
-    /// The reply, if one came.
+    /// The reply, or `NilArray` if none arrived.
     pub reply: Reply,
-    /// The last dot that it gave.
+    /// Identifies the last version that the command wrote.
     pub wrote: Option<(Region, Dot)>,
 }
 
@@ -80,7 +78,7 @@ impl ClientResult {
         }
     }
 
-    /// No command replies so: nobody takes it for an answer.
+    /// Creates a result without a reply. `NilArray` serves as the placeholder.
     fn nothing(outcome: Outcome) -> ClientResult {
         let (reply, wrote) = (Reply::NilArray, None);
         ClientResult {
@@ -92,7 +90,6 @@ impl ClientResult {
 }
 
 impl SimClient {
-    /// Client `number`.
     pub fn new(world: &Arc<World>, history: &Arc<Mutex<History>>, number: usize) -> SimClient {
         SimClient {
             rng: world.fork(),
@@ -119,7 +116,7 @@ impl SimClient {
         }
     }
 
-    /// Sends a command and writes down what came of it; `deed` says what it did, given the reply.
+    /// Sends a command and records it in the history. `deed` derives the command's effect from its reply.
     pub(super) async fn send(
         &mut self,
         db: Db,
@@ -182,8 +179,8 @@ impl SimClient {
         tried.find(|at| self.world.serves(*at)).unwrap_or(first)
     }
 
-    /// With R = 1 a node that was removed while cut off answers alone, which is a documented limit. So clients whose reads
-    /// are checked keep away from it; the others go on writing there.
+    /// Returns whether this client must avoid node `at`. With R = 1, a node that was removed while isolated serves stale reads,
+    /// which is a documented limit. Clients whose reads are not checked keep using it.
     fn may_read_stale(&self, at: usize) -> bool {
         let config = &self.world.config;
         config.options.read_quorum == 1
@@ -258,11 +255,9 @@ impl SimClient {
 /// The state of a connection that affects its commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Asking {
-    /// Its database.
     pub db: Db,
-    /// Its quorums.
     pub quorum: Quorum,
-    /// Its last write.
+    /// The connection's last write.
     pub wrote: Option<(Region, Dot)>,
 }
 
@@ -298,7 +293,7 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
     ClientResult::of(timeout(TIMEOUT, received).await.ok().and_then(Result::ok))
 }
 
-/// What a connection does with two writes of one key.
+/// Pipelines two writes to one key, as a client connection does.
 async fn pipeline(coordinator: &Arc<Coordinator>, mut first: Task, second: Task) -> [Finished; 2] {
     first.is_followed = true;
     let first = match coordinator.start(first) {
@@ -310,7 +305,7 @@ async fn pipeline(coordinator: &Arc<Coordinator>, mut first: Task, second: Task)
     [first, coordinator.run(second).await]
 }
 
-/// What a node's front does with a command.
+/// Dispatches a command as the server does.
 async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes>) -> Finished {
     let Asking { db, quorum, wrote } = asking;
     let spec = match commands::resolve(&args) {
@@ -362,10 +357,10 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
     }
 }
 
-/// Clients and nodes of 0.2.0 retry by the text, other nodes by the field: both must say the same. These clients run no
-/// scripts, whose errors may say anything.
+/// Asserts that the reply text and the outcome field agree, since clients and 0.2.0 nodes retry based on the text and other nodes
+/// on the field. These clients run no scripts, whose error texts are arbitrary.
 fn check_agreement(field: CommandOutcome, reply: &Reply) {
-    // A command may also be done and find no memory for its reply.
+    // A command may succeed and then run out of memory for its reply.
     let steering = |outcome| match outcome {
         CommandOutcome::Done | CommandOutcome::NotDone(Obstacle::Rejected | Obstacle::NoMemory) => {
             None

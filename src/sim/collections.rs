@@ -1,14 +1,14 @@
-//! Clients of collections, and what must hold of them in the end.
+//! Workloads for collection types, and the checks of their final state.
 //!
-//! | family | commands | promise |
+//! | key prefix | commands | guarantee |
 //! |---|---|---|
-//! | `k` | SADD, SREM, SPOP, SMEMBERS, SCARD, DEL, SUNIONSTORE | what was added and acknowledged is there unless a client removed it; what was removed stays away |
-//! | `h` | HINCRBY, HGET, HLEN | sums are exact, field by field |
-//! | `g` | HSET, HDEL, HSETEX, HPEXPIRE, PEXPIRE | as `k`, and what has ended is gone: see [`super::hashes`] |
-//! | `z`, `p` | ZINCRBY, ZRANK; ZADD, ZPOPMIN | sums are exact; what was queued is there or was taken: see [`super::zsets`] |
-//! | `x` | XADD, XREADGROUP, XACK, XAUTOCLAIM | entries stay in their order; the group gets all of them: see [`super::streams`] |
-//! | `y` | RPUSH, LPOP, BLPOP, BLMPOP | whatever was pushed is popped: see [`super::lists`] |
-//! | `w` | SADD, HSET, SET, DEL under one key | whatever is there is the same everywhere |
+//! | `k` | SADD, SREM, SPOP, SMEMBERS, SCARD, DEL, SUNIONSTORE | acknowledged members remain until removed, and never reappear |
+//! | `h` | HINCRBY, HGET, HLEN | each field's sum is exact |
+//! | `g` | HSET, HDEL, HSETEX, HPEXPIRE, PEXPIRE | as `k`, and expired fields are gone: see [`super::hashes`] |
+//! | `z`, `p` | ZINCRBY, ZRANK; ZADD, ZPOPMIN | sums are exact; members remain until popped: see [`super::zsets`] |
+//! | `x` | XADD, XREADGROUP, XACK, XAUTOCLAIM | entries keep their order and all reach the group: see [`super::streams`] |
+//! | `y` | RPUSH, LPOP, BLPOP, BLMPOP | elements remain until popped: see [`super::lists`] |
+//! | `w` | SADD, HSET, SET, DEL on one key | replicas converge |
 //!
 //! Every member is added once, so a member identifies its SADD.
 
@@ -35,7 +35,7 @@ use crate::resp::Reply;
 pub(super) const FIELDS: [&[u8]; 3] = [b"f", b"g", b"h"];
 
 impl SimClient {
-    /// Sends one command about a collection.
+    /// Sends one random collection command.
     pub(super) async fn on_collections(&mut self) {
         let number = self.rng.below(self.world.config.keys);
         match self.rng.below(18) {
@@ -82,7 +82,7 @@ impl SimClient {
             16 => self.send(db, &[b"DEL", &key], &key, |_| Deed::Delete).await,
             17 => drop(self.ask(db, &[b"SCARD", &key]).await),
             18 => drop(self.ask(db, &[b"SRANDMEMBER", &key, b"3"]).await),
-            // Its result is nobody's promise; that it is one everywhere is.
+            // The stored union is checked only for convergence across replicas.
             _ => drop(
                 self.ask(db, &[b"SUNIONSTORE", b"w-union", &key, b"k0"])
                     .await,
@@ -90,7 +90,7 @@ impl SimClient {
         }
     }
 
-    /// A member of the set, according to `SRANDMEMBER`.
+    /// Picks a member of the set with `SRANDMEMBER`.
     async fn member_of(&mut self, key: &SimKey) -> Option<Bytes> {
         match self.ask(Db(0), &[b"SRANDMEMBER", key]).await.reply {
             Reply::Bulk(member) => Some(member),
@@ -101,7 +101,7 @@ impl SimClient {
     async fn on_counters(&mut self, number: u64) {
         let field = FIELDS[self.rng.below(FIELDS.len() as u64) as usize];
         let key: SimKey = format!("h{number}").into();
-        // Each field is a history of its own.
+        // Each field has its own history.
         let name: SimKey = [&key[..], b".", field].concat().into();
         match self.rng.below(4) {
             0 => drop(self.ask(Db(0), &[b"HGET", &key, field]).await),
@@ -134,7 +134,7 @@ impl SimClient {
     }
 }
 
-/// What must hold of a key of these families.
+/// Checks the final state of a collection against its history.
 pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     match key.first() {
         Some(b'k') => {
@@ -190,7 +190,7 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     }
 }
 
-/// The value of each entry of an id.
+/// Returns the values of all stream entries that share one id.
 fn values_of(entry: &Element) -> Vec<Bytes> {
     let values = Visible::of(entry.cell.versions(), 0)
         .into_iter()
@@ -252,12 +252,12 @@ pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
     }
 }
 
-/// What the first owner of a key has of a kind.
+/// Returns a key's elements of type `kind` at its first owner.
 pub(super) fn elements(world: &World, key: &[u8], kind: Kind) -> Result<Vec<Element>, String> {
     elements_of(world, key, kind, kind.tag())
 }
 
-/// The rows with `tag`, one for each element, that the first owner of a key has of a kind.
+/// Returns a key's element rows with `tag` at its first owner.
 pub(super) fn elements_of(
     world: &World,
     key: &[u8],
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_added_is_there_and_what_was_removed_is_not() {
+    fn set_checker_detects_lost_resurrected_and_never_added_members() {
         let ops = [join(1, "a"), join(2, "b"), leave(3, "b", Outcome::Done)];
         assert_eq!(check_set(&ops, &set(&["a"])), Ok(()));
         assert!(check_set(&ops, &set(&[])).is_err_and(|why| why.contains("never removed")));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_may_have_happened_or_not() {
+    fn set_checker_accepts_either_result_of_an_operation_with_unknown_outcome() {
         let ops = [
             join(1, "a"),
             leave(2, "a", Outcome::Unknown),

@@ -1,4 +1,4 @@
-//! What a seed draws: the shape of its cluster, its settings, its clients and its weather.
+//! The configuration generated from a seed: cluster topology, settings, clients and faults.
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ use crate::storage::SyncPolicy;
 /// Everything that a run depends on besides its random numbers.
 #[derive(Debug, Clone)]
 pub struct SimConfig {
-    /// How many nodes, 1 to 9.
+    /// The number of nodes, 1 to 9.
     pub nodes: usize,
-    /// N as it is set, 1 to 5; no more than `nodes` count.
+    /// The configured replication factor, 1 to 5. The effective value is at most `nodes`.
     pub replicas: u8,
     /// Nodes send no batches and hold no read leases.
     pub unbatched: bool,
-    /// Nodes take no steps, as beside a node of 0.2.0.
+    /// Disables the atomic step protocol, as in a cluster with a 0.2.0 node.
     pub unfenced: bool,
     /// The first owner of each partition coordinates it.
     pub spread: bool,
-    /// By how many millionths a third of the nodes' uptime clocks are too fast, and a third too slow.
+    /// Monotonic clock drift in parts per million. A third of the nodes run fast by this much, and a third slow.
     pub drift: i64,
-    /// What the second database has for itself.
+    /// Overrides N, R and W for the second database.
     pub second: Option<Second>,
-    /// How many zones the nodes stand in, in turn; 0 for none.
+    /// The number of zones, assigned to nodes round-robin; 0 for none.
     pub zones: usize,
-    /// How the slots are cut: few partitions, so that clients meet.
+    /// The partition count, kept small so that clients contend.
     pub partitions: Partitions,
     /// Settings of every node.
     pub options: NodeOptions,
@@ -40,31 +40,29 @@ pub struct SimConfig {
     pub sync: SyncPolicy,
     /// Bytes for each node's row cache.
     pub cache_bytes: u64,
-    /// Bytes of hints that a node keeps: few now and then, so that they are not all.
+    /// The maximum bytes of hints per node. Some runs use a small limit, so that hints are dropped.
     pub hint_limit: u64,
-    /// How many clients.
     pub clients: usize,
-    /// How many of them, the first ones, let only owners count.
+    /// Clients with an index below this number use strict quorums.
     pub strict_clients: usize,
     /// Longest pause between two commands of a client.
     pub think: Duration,
-    /// Keys of each family: few, so that clients meet.
+    /// The number of keys per workload, kept small so that clients contend.
     pub keys: u64,
     /// How long clients and faults run.
     pub chaos: Duration,
-    /// What goes wrong.
     pub faults: Faults,
     /// Whether clients flush a database now and then.
     pub flushes: bool,
-    /// Whether half of the commands are about collections.
+    /// Whether half of the commands operate on collections.
     pub collections: bool,
-    /// Whether clients do nothing but compete for numbers, locks and the ends of strings.
+    /// Whether clients only contend on counters, locks and appends.
     pub contended: bool,
-    /// How many members each collection has that is there when it begins.
+    /// The size of each collection that is preloaded before the run.
     pub old: Vec<u64>,
-    /// Most bytes of rows in one message of a comparison.
+    /// The maximum bytes of rows in one anti-entropy message.
     pub page: u64,
-    /// From which sizes on values are paged, and travel in parts.
+    /// The size thresholds at which values are stored in pages and sent in parts.
     pub text_sizes: TextSizes,
     /// The layout changes that operators make.
     pub operators: Operators,
@@ -73,18 +71,16 @@ pub struct SimConfig {
 /// N, R and W of the second database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Second {
-    /// No more than there are nodes.
+    /// At most the number of nodes.
     pub replicas: u8,
-    /// R.
     pub read: u8,
-    /// W.
     pub write: u8,
 }
 
-/// What goes wrong, and how often. Sources of faults run side by side, so that faults overlap.
+/// The faults to inject. Fault injectors run concurrently, so faults overlap.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
-    /// How many sources of crashes.
+    /// The number of concurrent crash injectors.
     pub crashes: usize,
     /// Longest time that a crashed node stays down.
     pub down: Duration,
@@ -92,42 +88,42 @@ pub struct Faults {
     pub power_cuts: bool,
     /// A node may come back with an empty disk.
     pub wipes: bool,
-    /// A node may come back with an older disk, with or without the mark of then.
+    /// A node may restart from an older disk image, with either the old or the current `MARK` file.
     pub rollbacks: bool,
     /// Now and then all nodes crash at once.
     pub blackouts: bool,
-    /// Nodes dial addresses, and return from crashes at those of others.
+    /// Crashed nodes may restart at other nodes' addresses.
     pub moves: bool,
-    /// How many sources of cuts.
+    /// The number of concurrent network partition injectors.
     pub cuts: usize,
-    /// How many sources of pauses.
+    /// The number of concurrent process pause injectors.
     pub pauses: usize,
-    /// How long a cut or a pause may last, if not a few seconds.
+    /// Raises the maximum duration of a network partition or pause above the default of a few seconds.
     pub longest: Duration,
-    /// How many sources of ambushes.
+    /// The number of concurrent injectors of targeted fault sequences.
     pub ambushes: usize,
-    /// Worst weather: a message is lost, duplicated, overtaken with up to these chances.
+    /// Upper bounds on message loss, duplication, reordering and delay.
     pub weather: Weather,
-    /// Clocks are set wrong and jump by up to so many milliseconds.
+    /// The maximum wall clock offset or jump.
     pub skew_ms: u64,
     /// Disks become slow now and then.
     pub slow_disks: bool,
-    /// Disks are full, or refuse to write, for a while now and then.
+    /// Disks occasionally fill up or fail writes for a while.
     pub sick_disks: bool,
-    /// The chance that a node finds no memory when it asks for some; 0 for no `maxmemory`.
+    /// The probability that a memory reservation fails; 0 disables `maxmemory`.
     pub shortage: f64,
 }
 
-/// What happens to messages.
+/// Network conditions: message loss, duplication, reordering and delay.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Weather {
-    /// Chance of being lost.
+    /// The probability that a message is lost.
     pub loss: f64,
-    /// Chance of being delivered twice.
+    /// The probability that a message is delivered twice.
     pub duplication: f64,
-    /// Chance of being overtaken by later ones.
+    /// The probability that later messages may overtake a message.
     pub reordering: f64,
-    /// Longest way, in milliseconds.
+    /// The maximum message latency.
     pub delay_ms: u64,
 }
 
@@ -139,9 +135,9 @@ impl Faults {
 }
 
 impl SimConfig {
-    /// Draws a configuration.
+    /// Generates a random configuration.
     pub fn draw(rng: &mut Rng) -> SimConfig {
-        // Mostly as clusters are.
+        // Favour typical cluster sizes.
         let nodes = match rng.below(20) {
             0 | 1 => 1 + rng.below(2),
             2..=14 => 3 + rng.below(3),
@@ -150,7 +146,7 @@ impl SimConfig {
         let replicas = [3, 3, 3, 3, 3, 5, 5, 4, 4, 2, 1][rng.below(11) as usize];
         let owners = u64::from(replicas).min(nodes as u64);
         let pick = |rng: &mut Rng| 1 + rng.below(owners) as u8;
-        // Majorities, as most clusters have them.
+        // Favour majority quorums, which most clusters use.
         let majority = (owners / 2 + 1) as u8;
         let (read, write) = if rng.chance(0.7) {
             (majority, majority)
@@ -214,8 +210,8 @@ impl SimConfig {
         .with_moves(rng)
     }
 
-    /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
-    /// all else depends on. Its quorums meet where those of the first do, so that one promise holds for both.
+    /// Gives the second database its own N in some runs, without advancing `rng`. Its quorums overlap exactly when those of the
+    /// first database do, so the same guarantees apply to both.
     fn with_second(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x2db1);
         if !rng.chance(0.25) {
@@ -248,7 +244,7 @@ impl SimConfig {
         }
     }
 
-    /// Whether quorums of the second database meet where those of the first do.
+    /// Returns whether these quorums overlap in the same cases as those of the first database.
     fn suits(
         &self,
         Second {
@@ -261,8 +257,8 @@ impl SimConfig {
             && (2 * write > *replicas) == self.writes_meet()
     }
 
-    /// Some clusters are old: much is there, and what is compared does not fit into one message. In some of these cuts last for up to
-    /// a minute, and what was sent before arrives after them.
+    /// Preloads some runs with more data than fits in one anti-entropy message. In some of these runs, network partitions last up
+    /// to a minute and delay messages until they heal.
     fn with_old(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01d5);
         if !rng.chance(0.25) || self.replicas == 1 {
@@ -270,7 +266,7 @@ impl SimConfig {
         }
         self.old = old::draw(&mut rng);
         self.page = 2 << (10 + rng.below(5));
-        // No collection takes more than some thousand pages.
+        // Limit each collection to a few thousand anti-entropy messages.
         self.page = self
             .page
             .max(self.old.iter().sum::<u64>() / 100_000 * 32_768);
@@ -282,11 +278,11 @@ impl SimConfig {
         self
     }
 
-    /// In some clusters values of some dozen bytes are large: they are paged, patched, and fetched in parts.
+    /// Lowers the large-value thresholds to a few dozen bytes in some runs, to exercise paging, patches and transfers in parts.
     fn with_large_values(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0xb10b);
         if rng.chance(0.3) {
-            // Old collections would take too many parts.
+            // Use higher thresholds with preloaded collections, which would otherwise need too many parts.
             let scale = if self.old.is_empty() { 1 } else { 64 };
             self.text_sizes = TextSizes {
                 edited: 20,
@@ -300,7 +296,7 @@ impl SimConfig {
         self
     }
 
-    /// In some clusters the pace of clocks differs by as much as read leases allow.
+    /// Enables, in some runs, the maximum clock drift that read leases tolerate.
     fn with_drift(mut self, rng: &Rng) -> SimConfig {
         if Rng::new(rng.clone().next_u64() ^ 0xd21f).chance(0.15) && !self.is_calm() {
             self.drift = 25_000;
@@ -308,7 +304,7 @@ impl SimConfig {
         self
     }
 
-    /// In some clusters memory runs short while the other faults last.
+    /// Enables memory shortages in some runs that have other faults.
     fn with_shortage(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x00e3);
         if rng.chance(0.2) && !self.is_calm() {
@@ -317,19 +313,19 @@ impl SimConfig {
         self
     }
 
-    /// In some clusters whose nodes crash, addresses change hands.
+    /// Enables address swaps in some runs that have crashes.
     fn with_moves(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0xadd2);
         self.faults.moves = self.faults.crashes > 0 && rng.chance(0.25);
         self
     }
 
-    /// Whether some of the values that clients write are to be large.
+    /// Returns whether clients write some large values.
     pub fn has_large_values(&self) -> bool {
         self.text_sizes != TextSizes::default()
     }
 
-    /// All databases have one N, as it was when earlier seeds were found.
+    /// Gives all databases the same N, which some regression seeds depend on.
     pub fn alike(mut self) -> SimConfig {
         self.options.database_quorums.clear();
         self.operators.second.clear();
@@ -339,7 +335,7 @@ impl SimConfig {
         }
     }
 
-    /// Majorities of owners, strict clients, and only links, clocks, pauses and the weather go wrong.
+    /// Selects strict majority quorums, and restricts faults to the network, clocks, pauses and slow disks.
     pub fn only_links(mut self) -> SimConfig {
         let majority = (self.owners() / 2 + 1) as u8;
         (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
@@ -366,7 +362,7 @@ impl SimConfig {
         self.alike()
     }
 
-    /// N by database.
+    /// Returns the replication factor of each database.
     pub fn all_replicas(&self) -> Replicas {
         let mut replicas = Replicas::from(self.replicas);
         self.second
@@ -375,7 +371,7 @@ impl SimConfig {
         replicas
     }
 
-    /// How many owners a key of the first database has.
+    /// Returns the number of owners of a key in the first database.
     pub fn owners(&self) -> usize {
         usize::from(self.replicas).min(self.nodes)
     }
@@ -387,7 +383,7 @@ impl SimConfig {
             .max(self.owners())
     }
 
-    /// N, R and W of a database, as far as there are nodes.
+    /// Returns N, R and W of a database, capped by the number of nodes.
     pub fn quorums_of(&self, db: Db) -> (usize, usize, usize) {
         match self.second.filter(|_| db == Db(1)) {
             Some(Second {
@@ -406,12 +402,12 @@ impl SimConfig {
         }
     }
 
-    /// W of most commands in the first database; none asks for less.
+    /// Returns the default W of the first database. No command requests less.
     pub fn write_quorum(&self) -> usize {
         usize::from(self.options.write_quorum).clamp(1, self.owners())
     }
 
-    /// How many replicas may have forgotten data at a time without losing an acknowledged write.
+    /// Returns how many replicas may lose data at the same time without losing an acknowledged write.
     pub fn may_forget(&self) -> usize {
         [Db(0), Db(1)]
             .map(|db| self.quorums_of(db).2)
@@ -421,17 +417,17 @@ impl SimConfig {
             - 1
     }
 
-    /// R and W meet in at least one owner.
+    /// Returns whether read and write quorums overlap (R + W > N).
     pub fn quorums_meet(&self) -> bool {
         usize::from(self.options.read_quorum) + self.write_quorum() > self.owners()
     }
 
-    /// Any two writes meet in at least one owner.
+    /// Returns whether any two write quorums overlap (W > N/2).
     pub fn writes_meet(&self) -> bool {
         2 * self.write_quorum() > self.owners()
     }
 
-    /// Nodes may forget what they had acknowledged.
+    /// Returns whether a node may lose writes that it acknowledged.
     pub fn forgets(&self) -> bool {
         let Faults {
             crashes,
@@ -445,40 +441,39 @@ impl SimConfig {
         self.may_forget() > 0 && crashes + ambushes > 0 && (cuts || *wipes || *rollbacks)
     }
 
-    /// Whether a client lets only owners count.
+    /// Returns whether a client uses strict quorums, in which only owners count.
     pub fn is_strict(&self, client: usize) -> bool {
         client < self.strict_clients
     }
 
-    /// Whether what a client reads was acknowledged to it or to others before: where only owners count, and R + W > N.
-    /// Through stand-ins R + W > N never holds.
+    /// Returns whether a client's reads must see all acknowledged writes. Under faults this needs strict quorums and R + W > N;
+    /// sloppy quorums need not overlap.
     pub fn reads_meet(&self, client: usize) -> bool {
         self.is_calm() || (self.is_strict(client) && self.quorums_meet())
     }
 
-    /// Whether writes of a client follow each other, wherever it sends them: where only owners count, and W > N/2 (see
-    /// rule 7 (terms)).
+    /// Returns whether a client's writes are serialized, whichever nodes receive them. Under faults this needs strict quorums and
+    /// W > N/2 (see rule 7 (terms)).
     pub fn writes_follow(&self, client: usize) -> bool {
         self.is_calm() || (self.is_strict(client) && self.writes_meet())
     }
 
-    /// Whether all clients are strict.
+    /// Returns whether all clients use strict quorums.
     pub fn all_strict(&self) -> bool {
         self.strict_clients == self.clients
     }
 
-    /// Whether writes of all clients follow each other.
+    /// Returns whether the writes of all clients are serialized.
     pub fn all_follow(&self) -> bool {
         self.all_strict() && self.writes_follow(0)
     }
 
-    /// Whether runs of this configuration can show most bugs: three owners, quorums that meet,
-    /// faults.
+    /// Returns whether this configuration can expose most bugs: it has at least three owners, overlapping quorums and faults.
     pub fn shows_much(&self) -> bool {
         self.owners() > 2 && self.quorums_meet() && self.writes_meet() && !self.is_calm()
     }
 
-    /// Nothing goes wrong.
+    /// Returns whether the run is free of faults.
     pub fn is_calm(&self) -> bool {
         let Faults {
             crashes,
@@ -493,7 +488,7 @@ impl SimConfig {
         } = &self.faults;
         let sources = crashes + cuts + pauses + ambushes;
         let weather = &self.faults.weather;
-        // Disks take up to 100 ms now and then, and half of the timeout is for hearing others.
+        // Even a healthy disk can take 100 ms, and only half of the timeout is available for replies from peers.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
         patient
             && sources == 0
@@ -509,7 +504,7 @@ impl Faults {
     fn draw(rng: &mut Rng) -> Faults {
         let faults = Faults::of_all_kinds(rng);
         match rng.below(3) {
-            // Nothing else keeps them from taking effect.
+            // Run targeted fault sequences alone, so that other faults do not disturb them.
             0 => faults.only_ambushes(rng),
             1 => Faults {
                 ambushes: 1,
@@ -570,7 +565,7 @@ impl Faults {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A chance below `most` in half of the runs, none in the others.
+/// Returns a random probability below `most` in half of the runs, and 0 in the others.
 fn sometimes(rng: &mut Rng, most: f64) -> f64 {
     if rng.chance(0.5) {
         most * rng.below(1000) as f64 / 1000.0
@@ -579,7 +574,8 @@ fn sometimes(rng: &mut Rng, most: f64) -> f64 {
     }
 }
 
-/// With `strict` only owners count in the database that is flushed: a flush goes by its database alone.
+/// Generates node options. `strict` configures strict quorums for the flushed database, since a flush uses only the database's
+/// setting.
 fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> NodeOptions {
     NodeOptions {
         databases: 2,

@@ -1,4 +1,4 @@
-//! A node's disk: a store in memory whose writes take their time, and a committer that tasks drive instead of threads.
+//! A simulated disk: an in-memory store with write latency, and a committer driven by tasks instead of threads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,38 +22,37 @@ use crate::storage::{
     StoreError, StoreUsage, SyncPolicy, Visitor,
 };
 
-/// How many of its former states a disk can return to.
+/// The number of snapshots that a disk keeps for rollbacks.
 const REMEMBERED: usize = 4;
 
-/// A node may read each row that its disk ever took so many times within one moment, and so many rows besides.
+/// The limit on rows read in one simulated instant: a multiple of the rows ever written, plus a constant.
 const READ_AT_ONCE: (u64, u64) = (20, 10_000);
 
-/// How much a disk is read. No time passes while a node computes, so work that grows faster than its job shows only here.
+/// Counts rows read and written. Computation takes no simulated time, so only these counts reveal superlinear work.
 #[derive(Default)]
 struct Wear {
     written: u64,
-    /// The moment of the last read, and the rows read in it.
+    /// The time of the last read, and the number of rows read at that time.
     read: Option<(Instant, u64)>,
 }
 
-/// A disk. It outlives the node that writes to it.
+/// A simulated disk, which survives restarts of its node.
 pub struct SimDisk {
     rows: MemoryStore,
     oracle: Arc<Mutex<Oracle>>,
     rng: Mutex<Rng>,
     plant: Option<Plant>,
-    /// What the disk says that its mark is, if that is the bug.
+    /// The outdated `MARK` file that the disk returns when that bug is planted.
     first_mark: Mutex<Option<Bytes>>,
-    /// Former states, the oldest first, each with whether its mark says that its machine's end loses nothing.
+    /// Snapshots, oldest first. The flag is whether the snapshot's `MARK` file states that a power cut loses nothing.
     past: Mutex<VecDeque<(DiskImage, bool)>>,
     broken: AtomicBool,
-    /// Its rows are older than its mark.
+    /// The rows were rolled back but the `MARK` file was not.
     torn: AtomicBool,
     wear: Mutex<Wear>,
 }
 
 impl SimDisk {
-    /// An empty disk.
     pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<SimDisk> {
         Arc::new(SimDisk {
             rows: MemoryStore::new(),
@@ -68,14 +67,13 @@ impl SimDisk {
         })
     }
 
-    /// The power fails: of what was not synced only a beginning is left.
+    /// Simulates a power failure: only a random prefix of the unsynced writes survives.
     pub fn cut_power(&self) {
         self.rows
             .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
     }
 
-    /// Saves the disk's state for a rollback, and whether its mark promises that a power cut loses
-    /// nothing.
+    /// Saves a snapshot for rollbacks. `promises_synced` is whether the `MARK` file states that a power cut loses nothing.
     pub fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
@@ -84,17 +82,16 @@ impl SimDisk {
         }
     }
 
-    /// Rolls the disk back to a saved state, with the mark of then or else the current one; false
-    /// if none was saved. If that mark promises synced rows (`promises_synced` says so of the
-    /// current mark), the state returns like files copied into another directory. A block device
-    /// restored bit for bit, or files overwritten in place, could not be detected.
+    /// Restores a random snapshot, including its `MARK` file if `with_mark`. Returns false if there is no snapshot. If the
+    /// resulting `MARK` states that all rows are synced (`promises_synced` for the current one), the fingerprint changes, as for
+    /// files copied to another directory. A bit-for-bit or in-place restore would be undetectable.
     pub fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {
             return false;
         }
         let at = self.rng.lock().below(past.len() as u64) as usize;
-        // What came after it has not happened.
+        // Discard the snapshots taken after the restored one.
         past.truncate(at + 1);
         if let Some((state, promised_synced)) = past.back() {
             self.rows.restore(state, with_mark);
@@ -112,7 +109,7 @@ impl SimDisk {
         true
     }
 
-    /// Whether its rows have become older than its mark since this was asked last.
+    /// Returns whether the rows were rolled back without the `MARK` file since the last call.
     pub fn take_notice_of_rollback(&self) -> bool {
         self.torn.swap(false, Ordering::Relaxed)
     }
@@ -129,12 +126,12 @@ impl SimDisk {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Lets every write fail from now on, or succeed again.
+    /// Sets whether writes fail.
     pub fn set_broken(&self, broken: bool) {
         self.broken.store(broken, Ordering::Relaxed);
     }
 
-    /// Counts rows that are read in order; false if they are more than any job needs.
+    /// Counts scanned rows. Returns false if they exceed the limit for one simulated instant.
     fn note_read(&self, rows: usize) -> bool {
         let (now, mut wear) = (Instant::now(), self.wear.lock());
         let before = wear.read.filter(|(at, _)| *at == now);
@@ -228,7 +225,7 @@ impl Store for SimDisk {
             }
         }
         if self.is_broken() {
-            // What was in a batch that failed is not known.
+            // A failed write may still have reached the disk.
             if self.rng.lock().chance(0.3) {
                 self.rows.write(batch, durability)?;
             }
@@ -291,7 +288,7 @@ impl Store for SimDisk {
     }
 }
 
-/// Lets tasks of `env` do what threads do in production: commit what is queued, and sync about once a second.
+/// Spawns tasks in place of the production threads: one commits queued writes, and one syncs about once a second.
 pub fn drive(env: &Arc<SimEnv>, committer: Committer) {
     let (commits, pace) = (committer.clone(), env.clone());
     env.spawn(Box::pin(async move {

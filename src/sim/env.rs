@@ -1,7 +1,7 @@
-//! The environment of one life of a node: wall clock, random numbers, tasks and network access.
+//! The simulated environment of one node incarnation: wall clock, random numbers, tasks and network access.
 //!
-//! A node that is paused takes no step: each task of it waits at a [`Gate`] whatever woke it, timers included, and goes on,
-//! in the order in which they came there, when the gate opens. So a pause is what SIGSTOP is to a process.
+//! A pause acts like SIGSTOP. Every task of a paused node blocks at a [`Gate`], even if a timer woke it. The tasks resume in
+//! arrival order when the gate opens.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::base::rng::Rng;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
-/// Wall time when a run begins: late enough for clocks that are far behind.
+/// The wall time at the start of a run, large enough for any negative clock offset.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A wall clock with an offset and a drift, which jumps on request. It outlives its node.
@@ -29,12 +29,12 @@ const EPOCH_MS: u64 = 1_700_000_000_000;
 pub struct WallClock {
     began: Instant,
     offset_ms: AtomicI64,
-    /// Millionths that it is too fast.
+    /// How much too fast the clock runs, in parts per million.
     drift: i64,
 }
 
 impl WallClock {
-    /// A clock that is `offset_ms` ahead now.
+    /// Creates a clock that starts `offset_ms` ahead of true time.
     pub fn new(offset_ms: i64, drift: i64) -> WallClock {
         WallClock {
             began: Instant::now(),
@@ -43,7 +43,7 @@ impl WallClock {
         }
     }
 
-    /// Sets it `offset_ms` ahead of the truth.
+    /// Sets the clock's offset from true time.
     pub fn set(&self, offset_ms: i64) {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
@@ -58,9 +58,9 @@ impl WallClock {
 /// How a node's uptime clock runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// Millionths that it is too fast.
+    /// How much too fast the clock runs, in parts per million.
     pub drift: i64,
-    /// Whether it stops while its node is paused, which is a bug.
+    /// Planted bug: the clock stops while the node is paused.
     pub stands_still: bool,
 }
 
@@ -71,7 +71,7 @@ pub struct SimEnv {
     net: Arc<Net>,
     clock: Arc<WallClock>,
     pace: Pace,
-    /// Milliseconds of former pauses, and when the present one began.
+    /// The total milliseconds of past pauses, and the start of the current pause.
     paused: Mutex<(u64, Option<u64>)>,
     rng: Mutex<Rng>,
     tasks: Mutex<JoinSet<()>>,
@@ -79,15 +79,15 @@ pub struct SimEnv {
     slow_disk: AtomicBool,
 }
 
-/// What holds back the tasks of a paused node.
+/// Blocks the tasks of a paused node.
 #[derive(Default)]
 struct Gate {
     closed: AtomicBool,
-    /// Those that wait, in the order in which they came.
+    /// The blocked tasks, in arrival order.
     waiting: Mutex<Vec<Waker>>,
 }
 
-/// A task of a node.
+/// A task that is not polled while its node is paused.
 struct Gated {
     gate: Arc<Gate>,
     task: BoxFuture<'static, ()>,
@@ -124,7 +124,7 @@ impl Gate {
 }
 
 impl SimEnv {
-    /// The world of life number `life` of `me`.
+    /// Creates the environment for one incarnation of node `me`.
     pub fn new(
         me: NodeId,
         incarnation: u64,
@@ -146,7 +146,7 @@ impl SimEnv {
         })
     }
 
-    /// Ends the life: no task of it takes another step.
+    /// Aborts all tasks of this incarnation.
     pub fn end(&self) {
         self.tasks.lock().abort_all();
     }
@@ -159,7 +159,6 @@ impl SimEnv {
         self.gate.set_closed(paused);
     }
 
-    /// Makes the disk slow, or well again.
     pub fn set_slow_disk(&self, slow: bool) {
         self.slow_disk.store(slow, Ordering::Relaxed);
     }
@@ -202,7 +201,7 @@ impl Env for SimEnv {
             let (former, since) = *self.paused.lock();
             now = since.unwrap_or(now) - former;
         }
-        // No two machines began at the same moment.
+        // Give each machine a different boot time.
         now.saturating_add_signed(now as i64 * self.pace.drift / 1_000_000)
             + self.me.0 % 977 * 1_000
     }
@@ -225,13 +224,13 @@ impl Env for SimEnv {
         self.spawn(Box::pin(async move {
             sleep(delay).await;
             work();
-            // Nobody need wait for it.
+            // The caller may have dropped the receiver.
             let _ = done.send(());
         }));
         Box::pin(async move { drop(when_done.await) })
     }
 
-    /// There is one thread, and no time passes while it works.
+    /// Does nothing: the simulator has one thread, and computation takes no simulated time.
     fn step_aside(&self) {}
 
     fn call(

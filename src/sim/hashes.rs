@@ -1,7 +1,7 @@
-//! Clients of hashes: they write fields, remove them, and expire them singly or with the hash.
+//! The hash workload: clients write and remove fields, and expire fields or whole hashes.
 //!
-//! Every field is written once. What was acknowledged is there unless a client removed it or had it
-//! end; what was removed, or has ended, stays away.
+//! Every field is written once. An acknowledged field must remain until it is removed or expires, and must not reappear
+//! afterwards.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl SimClient {
                 ];
                 let received = self.ask(Db(0), &set).await;
                 self.note(&key, began, Deed::Join(field.clone()), &received);
-                // Its end is as good as a removal.
+                // Record the field's expiry as a removal.
                 let later = self.history.lock().moment();
                 self.note(&key, later, Deed::Leave([field].into()), &received);
             }
@@ -83,14 +83,14 @@ impl SimClient {
         self.send(Db(0), args, &key, removed).await;
     }
 
-    /// Has all of a hash end, and waits for that: whatever is written until then ends with it.
+    /// Sets a TTL on a hash and waits for it to expire. Fields written meanwhile expire too.
     async fn end_hash(&mut self, key: SimKey, ms: u64) {
         let began = self.history.lock().moment();
         let received = self
             .ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()])
             .await;
         sleep(Duration::from_millis(ms + 1)).await;
-        // Where clocks differ nobody can say when it was over.
+        // With clock skew, the time of expiry is unknown.
         let unsure = received.outcome == Outcome::Done && self.world.config.faults.skew_ms > 0;
         let outcome = if unsure {
             Outcome::Unknown

@@ -1,5 +1,4 @@
-//! What clients did and what they were told; and what follows from it for what must, may and must not be there in the
-//! end.
+//! The history of client operations, and the checks of the final state against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,59 +8,58 @@ use super::oracle::Oracle;
 use crate::base::id::Region;
 use crate::causality::Dot;
 
-/// What a client knows of a command that it sent.
+/// The outcome of a command as its client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was answered.
+    /// The command succeeded.
     Done,
-    /// It was refused: nothing happened, nor ever will.
+    /// The command was refused and will never take effect.
     NotDone,
-    /// It may have happened, or may yet.
+    /// The command may have taken effect, or may do so later.
     Unknown,
 }
 
 /// What a command did to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Deed {
-    /// Wrote a value that nobody else writes, in place of all that its coordinator held.
+    /// Wrote a unique value, replacing all versions that the coordinator held.
     Set(Bytes),
-    /// Wrote a value in place of exactly these.
+    /// Wrote a value, replacing exactly the values in `seen`.
     Put {
-        /// The value.
         value: Bytes,
-        /// What its writer had seen.
+        /// The values that the client had read.
         seen: BTreeSet<Bytes>,
     },
-    /// Was to write a value on a condition, and was told that it did not. It may have, for a moment: what another
-    /// coordinator wrote beside it was known only then.
+    /// A conditional write whose condition failed. The value may have been visible briefly, until a concurrent write by another
+    /// coordinator was discovered.
     Try(Bytes),
-    /// Deleted exactly these.
+    /// Deleted exactly these values.
     Remove(BTreeSet<Bytes>),
-    /// Deleted, or flushed, all that its coordinator held.
+    /// Deleted or flushed all versions that the coordinator held.
     Delete,
-    /// Added a member that nobody else adds.
+    /// Added a unique member to a collection.
     Join(Bytes),
     /// Removed exactly these members.
     Leave(BTreeSet<Bytes>),
-    /// Was given these entries as a consumer.
+    /// Received these stream entries as a consumer.
     Deliver(BTreeSet<Bytes>),
-    /// Acknowledged an entry.
+    /// Acknowledged a stream entry.
     Acknowledge(Bytes),
-    /// Appended a word that nobody else appends.
+    /// Appended a unique token to a string.
     Append(Bytes),
     /// Added to a counter.
     Add(i64),
-    /// Added 1 to a counter and was given what it stands at.
+    /// Incremented a counter by 1 and received this result.
     Number(i64),
-    /// Took a counter away; what it stood at, if it was answered.
+    /// Read and deleted a counter. Holds its value if a reply arrived.
     Take(Option<i64>),
-    /// Moved its value to another key, in place of what was there.
+    /// Moved the value to another key, overwriting that key.
     Move,
-    /// Copied it likewise.
+    /// Copied the value to another key, overwriting that key.
     Copy,
     /// Read all siblings.
     Read(BTreeSet<Bytes>),
-    /// Read the winner.
+    /// Read the one value that `GET` selects among the siblings.
     Get(Option<Bytes>),
 }
 
@@ -70,15 +68,14 @@ pub enum Deed {
 pub struct Op {
     /// The client that sent the command.
     pub client: usize,
-    /// When it was sent and when its outcome was known: places in the order of all such moments.
+    /// The logical time at which the command was sent.
     pub began: u64,
-    /// See `began`.
+    /// The logical time at which the client learned the outcome.
     pub ended: u64,
-    /// What it did, if it was done.
+    /// The command's effect, if it was executed.
     pub deed: Deed,
-    /// Whether it was.
     pub outcome: Outcome,
-    /// The last dot that it gave, if it was told.
+    /// Identifies the last version that the command wrote, if the reply reported it.
     pub wrote: Option<(Region, Dot)>,
 }
 
@@ -95,7 +92,7 @@ impl Op {
         self.outcome != Outcome::NotDone
     }
 
-    /// Whether the command was over before `moment`. One of unknown outcome may act at any later
+    /// Returns whether the command completed before `moment`. A command with an unknown outcome may take effect at any later
     /// time.
     pub(super) fn was_over(&self, moment: u64) -> bool {
         self.outcome != Outcome::Unknown && self.ended < moment
@@ -105,7 +102,7 @@ impl Op {
         self.outcome == Outcome::Done
     }
 
-    /// Names exactly `value` as gone.
+    /// Returns whether the command explicitly replaced or removed `value`.
     fn names(&self, value: &Bytes) -> bool {
         match &self.deed {
             Deed::Put { seen, .. } | Deed::Remove(seen) => seen.contains(value),
@@ -114,36 +111,36 @@ impl Op {
     }
 }
 
-/// A key, by family (its first letter) and number.
+/// A key: a letter that identifies the workload, followed by a number.
 pub type SimKey = Bytes;
 
-/// All that all clients did.
+/// The operations of all clients.
 #[derive(Debug, Default)]
 pub struct History {
     moments: u64,
-    /// Why commands were not done, or nobody knows whether, and how often.
+    /// The number of failed or indeterminate commands, by error text.
     refusals: BTreeMap<String, u64>,
     ops: BTreeMap<SimKey, Vec<Op>>,
 }
 
 impl History {
-    /// The next moment.
+    /// Advances the logical time and returns it.
     pub fn moment(&mut self) -> u64 {
         self.moments += 1;
         self.moments
     }
 
-    /// Remembers a command.
+    /// Records an operation.
     pub fn note(&mut self, key: &SimKey, op: Op) {
         self.ops.entry(key.clone()).or_default().push(op);
     }
 
-    /// Every key that was touched, with what was done to it.
+    /// Returns every key with its operations.
     pub fn keys(&self) -> impl Iterator<Item = (&SimKey, &[Op])> {
         self.ops.iter().map(|(key, ops)| (key, ops.as_slice()))
     }
 
-    /// Remembers why a command was not done. Numbers in it make no difference.
+    /// Counts an error, ignoring the digits in its text.
     pub fn note_refusal(&mut self, why: &[u8]) {
         let mut words = String::from_utf8_lossy(why).into_owned();
         words.retain(|letter| !letter.is_ascii_digit());
@@ -153,17 +150,17 @@ impl History {
             .or_default() += 1;
     }
 
-    /// Why commands were not done, and how often.
+    /// Returns the number of failed commands by error text.
     pub fn refusals(&self) -> &BTreeMap<String, u64> {
         &self.refusals
     }
 
-    /// What was done to one key.
+    /// Returns the operations on one key.
     pub fn of(&self, key: &SimKey) -> &[Op] {
         self.ops.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// How many commands there were, and how many of them had each outcome: done, not done, unknown.
+    /// Returns the total number of commands and the counts by outcome: done, not done, unknown.
     pub fn counts(&self) -> (usize, [usize; 3]) {
         let all = self.ops.values().flatten();
         (
@@ -174,7 +171,7 @@ impl History {
     }
 }
 
-/// Registers that are written with contexts: the final siblings are exactly the causally maximal writes.
+/// Checks a register written with causal contexts: the final siblings must be exactly the causally maximal writes.
 pub fn check_contexts(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
     only_what_was_written(ops, last, true)?;
     for op in ops {
@@ -195,7 +192,7 @@ pub fn check_contexts(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> 
     Ok(())
 }
 
-/// Reads at a quorum that meets every write's: what was acknowledged before is seen, and what was replaced is not.
+/// Checks reads under overlapping quorums: a read must see earlier acknowledged values, and no replaced ones.
 pub fn check_reads(ops: &[Op]) -> Result<(), String> {
     for (read, seen) in ops
         .iter()
@@ -234,8 +231,8 @@ pub fn check_reads(ops: &[Op]) -> Result<(), String> {
     Ok(())
 }
 
-/// Plain registers: what was acknowledged is there, or a command that may have seen it replaced or deleted it. `meet`: reads
-/// find what was acknowledged before.
+/// Checks a plain register: an acknowledged value must remain unless a command that may have seen it replaced or deleted it.
+/// `meet` is whether read and write quorums overlap.
 pub fn check_plain(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
@@ -269,7 +266,7 @@ fn may_replace(by: &Op, op: &Op, oracle: &Oracle) -> bool {
         Deed::Delete => true,
         Deed::Set(value) if Some(value) != op.value() => {
             let places = op.value().map_or(&[][..], |value| oracle.places_of(value));
-            // Where no delta told it for certain, it may have been anything.
+            // If no delta recorded which versions the write replaced, it may have replaced any.
             oracle.all_replaced_by(value).is_none_or(|replaced| {
                 places.is_empty() || places.iter().any(|(_, dot)| replaced.contains(dot))
             })
@@ -278,7 +275,7 @@ fn may_replace(by: &Op, op: &Op, oracle: &Oracle) -> bool {
     }
 }
 
-/// Whether all that `op` wrote was replaced by acknowledged commands.
+/// Returns whether acknowledged commands replaced every version that `op` wrote.
 fn has_been_replaced(op: &Op, ops: &[Op], oracle: &Oracle) -> bool {
     let places = op.value().map_or(&[][..], |value| oracle.places_of(value));
     let by_others = ops
@@ -291,7 +288,8 @@ fn has_been_replaced(op: &Op, ops: &[Op], oracle: &Oracle) -> bool {
     !places.is_empty() && places.iter().all(|(_, dot)| replaced.contains(dot))
 }
 
-/// What a command wrote that then was told that it did nothing may be read until it is, and where reads do `meet` no longer.
+/// Checks that every value read or stored was written. The value of a failed conditional write may be read until its reply, or
+/// later if quorums do not overlap (`meet` is false).
 fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Result<(), String> {
     let written = |value: &Bytes| {
         ops.iter()
@@ -353,7 +351,7 @@ pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
     }
 }
 
-/// Appends that follow each other: every acknowledged word is in what a plain read shows.
+/// Checks serialized appends: a plain read must contain every acknowledged token.
 pub fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
     let words: BTreeSet<&[u8]> = shown.split_inclusive(|byte| *byte == b';').collect();
     for op in ops.iter().filter(|op| op.is_acknowledged()) {
@@ -366,8 +364,8 @@ pub fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
-/// Appends: every acknowledged word is there, unless a later append that went on from a sibling replaced it; none is twice
-/// in one value, none is there that was refused. With `exact` there are no siblings.
+/// Checks appends. Every acknowledged token must remain, unless a later append to a sibling replaced it. No token may occur twice
+/// in a value, or come from a refused command. `exact` means that there are no siblings.
 pub fn check_appends(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
     let mut all = BTreeSet::new();
     for value in last {
@@ -394,7 +392,7 @@ pub fn check_appends(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<
     Ok(())
 }
 
-/// Counters: all that was acknowledged counts once, what is unknown at most once, and what was taken is not there.
+/// Checks a counter: acknowledged increments count once, indeterminate ones at most once, and deleted amounts are subtracted.
 pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
     let mut least = 0i64;
     let mut most = 0i64;
@@ -405,7 +403,7 @@ pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
                 least += if certain { by } else { by.min(0) };
                 most += if certain { by } else { by.max(0) };
             }
-            // Two that took at once may have taken the same: no more than was there, and nothing is certain above.
+            // Concurrent deletions may return the same increments, so only the lower bound decreases.
             Deed::Take(Some(taken)) => least -= taken,
             Deed::Take(None) if !certain => return Ok(()),
             _ => {}
@@ -434,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_command_tried_may_be_read_until_it_was_told_that_it_did_nothing() {
+    fn checker_allows_reading_a_failed_conditional_write_while_it_is_in_flight() {
         let value = Bytes::from_static(b"a");
         let nothing = BTreeSet::new();
         let with = |read: (u64, u64)| {

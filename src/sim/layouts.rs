@@ -1,5 +1,5 @@
-//! Members that come and go, and layouts that change meanwhile: what operators do, at any moment and at several nodes at
-//! once. Whatever is refused (another change is on its way, a node is not ready) they try again some other time.
+//! Simulated operators, who add and remove members and change layouts at random times, on several nodes at once. They retry
+//! refused requests later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::base::rng::Rng;
 use crate::cluster::{Member, MemberState, Membership, Subject};
 use crate::node::{LayoutRequest, Node, Reception};
 
-/// What changes of layout a run has.
+/// The layout changes that simulated operators may make in a run.
 #[derive(Debug, Clone, Default)]
 pub struct Operators {
     /// How many operators there are.
@@ -29,8 +29,8 @@ pub struct Operators {
 }
 
 impl Operators {
-    /// Draws the changes without advancing `rng`, on which all else depends. Quorums that overlap
-    /// go on doing so: no promise of a run depends on when a layout changes.
+    /// Generates the permitted layout changes without advancing `rng`. Overlapping quorums keep overlapping, so no guarantee
+    /// depends on when a layout changes.
     pub fn draw(config: &SimConfig, rng: &Rng) -> Operators {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x1a40);
         if rng.chance(0.4) {
@@ -61,7 +61,7 @@ impl Operators {
 }
 
 impl World {
-    /// A machine that was never used joins through a node that is up.
+    /// Joins an unused machine to the cluster through a running node.
     pub async fn join(&self, at: usize) {
         let sponsor = (0..self.len())
             .filter(|other| *other != at)
@@ -77,7 +77,8 @@ impl World {
         }
     }
 
-    /// Whether a node takes clients: not if it is about to end, nor, if it is new, before it has looked around.
+    /// Returns whether a node accepts clients. A removed node does not, nor does a new node before it is ready and reaches a
+    /// peer.
     pub fn serves(&self, at: usize) -> bool {
         let Some((node, _)) = self.node(at) else {
             return false;
@@ -92,7 +93,7 @@ impl World {
         serves
     }
 
-    /// Ends nodes that are no members any more. Like a real process, each first answers the commands that it has.
+    /// Stops the nodes that were removed from the cluster. Like a real process, each first finishes its pending commands.
     pub async fn bury(&self) {
         for at in 0..self.len() {
             let dismissed = || {
@@ -100,7 +101,7 @@ impl World {
                 node.filter(|node| node.members.why_dismissed().is_some())
             };
             if let Some(node) = dismissed() {
-                node.be_forgotten().await;
+                node.drain_forwarded_commands().await;
             }
             if dismissed().is_some() && self.takes_along(at) {
                 self.crash(at, Crash::Stop);
@@ -122,8 +123,8 @@ impl World {
             .any(|(node, _)| knows(&node))
     }
 
-    /// Waits until no layout is on its way, all members have their places in the latest, and all that was broken for good is
-    /// removed; says whether that took no longer than `timeout`.
+    /// Waits until no layout change is in progress, all members are in the latest layout, and all permanently failed nodes are
+    /// removed. Fails after `timeout`.
     pub async fn rests(&self, timeout: Duration) -> Result<(), String> {
         let end = Instant::now() + timeout;
         loop {
@@ -133,13 +134,13 @@ impl World {
                 .filter_map(|at| self.node(at))
                 .map(|(node, _)| node)
                 .collect();
-            // What operators had staged while another change was on its way; refused as long as one is.
+            // Commit departures that were staged during another layout change. This is refused until that change ends.
             let leaving = nodes
                 .iter()
                 .filter(|node| node.layout.is_leaving())
                 .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
-            // Where all others were to own nothing until now, that must change with it.
+            // If all remaining members have weight 0, their staged weights must be committed too.
             let commit = |node: &Arc<Node>| {
                 drop(
                     node.layout
@@ -168,7 +169,7 @@ impl World {
         }
     }
 
-    /// Checks that a join which names no weight would give every drained member a share again.
+    /// Checks that a join without an explicit weight would give every drained member a nonzero weight.
     pub fn drained_nodes_can_join(&self) -> Result<(), String> {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
             let is_drained = |members: &Membership| {
@@ -190,7 +191,7 @@ impl World {
         Ok(())
     }
 
-    /// What a node knows, or does not, that must not be so when layouts rest.
+    /// Describes why the layout is not yet stable according to `node`; `None` if it is stable.
     fn keeps_from_rest(&self, node: &Node, other: &Node) -> Option<String> {
         let (members, latest) = (node.membership(), node.membership().latest());
         let is_there = |id: &NodeId| {
@@ -204,7 +205,7 @@ impl World {
             .iter()
             .map(|member| member.id)
             .filter(|id| !is_there(id));
-        // One that broke before it had a place is to be removed as well.
+        // A node that failed before it entered the layout must be removed too.
         let broken = (0..self.len())
             .filter(|at| self.part(*at) == MachineRole::Gone)
             .map(|at| self.id(at))
@@ -245,7 +246,7 @@ impl World {
             let nodes = (0..self.len())
                 .filter_map(|at| self.node(at))
                 .map(|(node, _)| node);
-            // It may still look alive: the next time.
+            // The removal fails while the node still appears live; the next call retries.
             let _ = nodes.filter(there).find(|node| {
                 node.layout
                     .stage_edit(&LayoutRequest::Remove(self.id(gone)), true)
@@ -254,7 +255,7 @@ impl World {
         }
     }
 
-    /// Members that are not on their way out and own something, or will, as far as anybody knows.
+    /// Returns the members that, according to every node, are neither leaving nor being drained.
     fn staying(&self) -> Vec<usize> {
         let known: Vec<Membership> = (0..self.len())
             .filter_map(|at| self.node(at))
@@ -283,7 +284,7 @@ impl World {
 }
 
 impl Source {
-    /// An operator who changes layouts.
+    /// Makes random layout changes in a loop, as an operator would.
     pub(super) async fn operate(mut self) {
         loop {
             self.pause(200, 2_500).await;
@@ -312,7 +313,7 @@ impl Source {
                 continue;
             };
             let id = self.world.id(one);
-            // Never fewer than there were owners at first: quorums are sized for them.
+            // Keep at least as many members as the initial N, for which the quorums are sized.
             let may_shrink = staying.len() > self.world.config.most_owners();
             let may_break = may_shrink && !self.world.config.is_calm();
             let second = self.world.config.operators.second.clone();
@@ -337,7 +338,7 @@ impl Source {
         }
     }
 
-    /// Changes the owners of a database: by another N, or by moving all that `owner` has to others.
+    /// Forces an ownership change in a database, by changing its N or by draining `owner`.
     pub(super) fn take_from(&mut self, owner: usize, db: Db) {
         let second = self.world.config.operators.second.clone();
         if db == Db(1) && !second.is_empty() {
@@ -362,12 +363,12 @@ impl Source {
         );
     }
 
-    /// Tells some node; if it can, it begins.
+    /// Submits a layout change request to a random node.
     fn submit(&mut self, kind: &'static str, edit: &LayoutRequest) {
         let at = self.node();
         let received = self.world.node(at).is_some_and(|(node, _)| {
             let received = node.layout.stage_edit(edit, true).is_ok();
-            // What stayed staged since another change was on its way is committed some other time.
+            // Otherwise commit any changes that were left staged during an earlier layout change.
             received || node.layout.commit(&[]).is_ok()
         });
         if received {
@@ -375,7 +376,7 @@ impl Source {
         }
     }
 
-    /// A member that may only be cut off is removed, if enough others stay: it lives on for a while, and takes writes.
+    /// Removes a member that may merely be isolated, if enough others remain. It keeps running and accepting writes for a while.
     pub(super) fn forsake(&mut self, at: usize) {
         let others = self
             .world
@@ -394,7 +395,7 @@ impl Source {
         }
     }
 
-    /// A machine breaks for good, and is removed.
+    /// Fails a machine permanently and removes it from the cluster.
     async fn lose(&mut self, at: usize) {
         if self.world.node(at).is_none() || !self.world.forgets(at) {
             return;

@@ -1,6 +1,7 @@
-//! Read leases: the check of what they promise, and a planted bug that needs a task.
+//! The safety check for read leases, and the background task of a planted lease bug.
 //!
-//! A client notices a wrong lease only if it reads just that key at just that node in time. The check asks every node at once.
+//! A client notices an invalid lease only if it happens to read the affected key at the affected node in time, so the check
+//! inspects all nodes directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::causality::Dot;
 use crate::node::Node;
 use crate::peer::Leased;
 
-/// A write of this dot was acknowledged by a quorum of owners, so a node that would answer reads by itself must have it.
+/// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged.
 pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
     let lacks = |at: &usize| {
         world.node(*at).is_some_and(|(node, _)| {
@@ -28,8 +29,8 @@ pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), Strin
     }
 }
 
-/// What a node does under [`Plant::LeaseKeptOverLayouts`](super::Plant): from the first change of layout on it keeps its
-/// leases, though no owner stands by them any more.
+/// Implements [`Plant::LeaseKeptOverLayouts`](super::Plant): after the first layout change, the node keeps leases that no owner
+/// honours.
 pub(super) async fn keep_over_layouts(node: Arc<Node>) {
     let (leases, view) = (node.coordinator.leases(), &node.coordinator.view);
     let ms = node.options().peer_timeout.as_millis() as u64 / 4;

@@ -1,7 +1,7 @@
-//! Clients of queues: they push at one end, and take from the other, some of them waiting.
+//! The queue workload: clients push at one end of a list and pop from the other, sometimes blocking.
 //!
-//! Every push that was acknowledged is popped at least once, or still there; where writes follow each other exactly once,
-//! in the order in which it was pushed, and nobody finds nothing while something is there.
+//! Every acknowledged element must be popped at least once or remain in the list. If writes are serialized, elements are popped
+//! exactly once and in order, and no pop finds a non-empty list empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::history::{Deed, Op, Outcome, SimKey};
 use crate::base::id::Db;
 use crate::resp::Reply;
 
-/// Most elements that one command takes.
+/// The maximum number of elements that one command pops.
 const MOST: usize = 2;
 
 impl SimClient {
@@ -43,7 +43,7 @@ impl SimClient {
     }
 }
 
-/// What a pop took. Values are told from keys by how they begin.
+/// Extracts the popped values from a reply. Values start with `v`, unlike key names.
 fn popped(reply: &Reply) -> Deed {
     fn values(reply: &Reply) -> Vec<Bytes> {
         match reply {
@@ -55,7 +55,7 @@ fn popped(reply: &Reply) -> Deed {
     Deed::Leave(values(reply).into_iter().collect())
 }
 
-/// What must hold of a list whose elements are `there`, in order. `follow`: writes follow each other.
+/// Checks a list's final elements, `there`, against its history. `follow` is whether writes are serialized.
 pub fn check_list(ops: &[Op], there: &[Bytes], follow: bool) -> Result<(), String> {
     let pushed: BTreeMap<&Bytes, &Op> = ops
         .iter()
@@ -141,7 +141,7 @@ fn taken(op: &Op) -> Vec<(&Bytes, &Op)> {
     }
 }
 
-/// Nothing is taken twice, and nothing before what had been pushed and left there before it.
+/// Checks that elements are popped at most once and in FIFO order.
 fn check_order(
     pushed: &BTreeMap<&Bytes, &Op>,
     pops: &[(&Bytes, &Op)],
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_or_given_twice_or_out_of_order_is_found() {
+    fn list_checker_detects_lost_duplicated_and_reordered_elements() {
         let mut ops = vec![
             push(1, "va"),
             push(2, "vb"),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_know_whether_it_took_something_may_have() {
+    fn list_checker_allows_a_pop_with_unknown_outcome_to_remove_elements() {
         let ops = [
             push(1, "va"),
             push(2, "vb"),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_of_all_pops_are_read() {
+    fn popped_values_are_extracted_from_every_reply_shape() {
         let value = Reply::bulk("v1.1");
         let pair = Reply::array([Reply::bulk("y1"), value.clone()]);
         let many = Reply::array([

@@ -1,4 +1,4 @@
-//! What a message would be if nothing in it were lent: the oracle sees deltas whole, however they travel.
+//! Reassembles deltas that are transferred in parts, so that the oracle always sees complete deltas.
 
 use std::convert::Infallible;
 
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::peer::{DeltaRequest, LargeRequest, Request};
 use crate::replication::large::Versions;
 
-/// Shows the oracle the delta of a request that leaves a node, if it has one.
+/// Reports the deltas in an outgoing request to the oracle.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
     let transfers = node.coordinator.transfers();
     if let Request::Delta(DeltaRequest::Changes(batch)) = request {
@@ -54,7 +54,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     oracle.lock().sees_delta(at_ms, actor, &delta, is_repair);
 }
 
-/// Takes the bases out of a delta's patches, for a planted bug.
+/// Removes the base version from each patch in a delta, for a planted bug.
 pub(super) fn forget_bases(delta: &mut Delta) {
     for (.., text) in delta.texts() {
         if let Some(patch) = text.patch().cloned() {

@@ -1,13 +1,12 @@
-//! What nodes may forget, and when.
+//! Limits injected data loss to the amount that replication must tolerate.
 //!
-//! An acknowledged write, deletion or clear is known to W replicas, and so outlives that W − 1 of them forget it: a power
-//! cut takes an unsynced end, a disk is replaced by an empty one or by an older state of itself. Once each of what they
-//! knew is known to W replicas again, and the node that forgot counts in quorums again, it is as if nothing had happened,
-//! and others may forget. So the bound is: *at any time at most W − 1 nodes have forgotten something that is not healed*,
-//! W the least that any command asks for, or all owners where there are fewer. Beyond it losses would be nobody's fault.
+//! An acknowledged write, deletion or flush is on W replicas, so it survives if W − 1 of them lose it to a power cut, a wiped
+//! disk or a rollback. A loss is healed once the lost data is on W replicas again and the node counts in quorums again. The bound
+//! is: *at any time at most W − 1 nodes have an unhealed loss*. W is the lowest that any command requests, capped by the number
+//! of owners. Beyond this bound, a lost write is not a bug.
 //!
-//! What is healed is judged from outside, by what every replica holds, not by time: cuts and pauses may put it off for as
-//! long as they last. A dot that nobody knows any more was never acknowledged.
+//! Healing is judged by inspecting the replicas, not by elapsed time, since network partitions and pauses can delay it. A version
+//! that no replica knows was never acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,14 +17,14 @@ use crate::model::RowKey;
 use crate::replica::Replica;
 use crate::storage::Space;
 
-/// What replicas knew when they forgot, by node, until that is healed.
+/// For each node: its state just before each data loss that is not yet repaired.
 #[derive(Debug, Default)]
 pub struct Losses(BTreeMap<usize, Vec<Knowledge>>);
 
-/// What a replica knows, by region.
+/// The versions that a replica knows, by region.
 type Knowledge = BTreeMap<Region, Known>;
 
-/// What a replica knows of a region: what it has seen, and what of that is there.
+/// The versions that a replica has seen in a region, and those of them that are still live.
 #[derive(Debug, Default)]
 struct Known {
     seen: Clock,
@@ -53,7 +52,7 @@ impl World {
         may
     }
 
-    /// How many own the region that has the fewest owners, as any node sees it: where some have left, W is no more.
+    /// Returns the smallest owner count of any region in any node's view. This caps W after members have left.
     fn least_owners(&self) -> usize {
         let nodes = (0..self.len()).filter_map(|at| self.node(at));
         let least = nodes.filter_map(|(node, _)| {
@@ -69,7 +68,7 @@ impl World {
         least.min().unwrap_or_default()
     }
 
-    /// Records the loss of all that a running node holds. False if that cannot be determined now.
+    /// Records that a running node loses all its data. Returns false if its state cannot be captured at present.
     pub(super) fn takes_along(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -78,12 +77,12 @@ impl World {
         true
     }
 
-    /// Takes off the list what has healed.
+    /// Drops the recorded data losses that have been repaired.
     fn heal_losses(&self) {
         if self.losses.lock().0.is_empty() {
             return;
         }
-        // Of one that is down, or in the middle of a write, nobody can say what it knows.
+        // The state of a node that is down or in the middle of a write cannot be captured.
         let all: Option<Vec<Knowledge>> = self
             .members()
             .into_iter()
@@ -101,7 +100,7 @@ impl World {
         });
     }
 
-    /// What a node that is up knows, if all of that is in its store.
+    /// Returns the versions that a node knows; `None` if it is down or has uncommitted writes.
     fn knowledge(&self, at: usize) -> Option<Knowledge> {
         let (node, _) = self.node(at)?;
         let replica = node.replica();
@@ -143,7 +142,7 @@ impl Known {
     }
 }
 
-/// Whether all that was lost is known to as many replicas as its database needs, or to nobody.
+/// Returns whether each lost version is known either to a write quorum of replicas or to none.
 fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) -> bool {
     lost.iter().all(|(region, lost)| {
         let need = need(region.db);
@@ -153,7 +152,7 @@ fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) ->
                 let seen = now.iter().filter(|known| known.seen.contains(dot)).count();
                 seen == 0 || seen >= need
             } else {
-                // That it is gone is known where it was seen and is not.
+                // A replica knows of a deletion if it has seen the version but does not store it.
                 let gone = |known: &&&Known| known.seen.contains(dot) && !known.live.contains(&dot);
                 !now.iter().any(|known| known.live.contains(&dot))
                     || now.iter().filter(gone).count() >= need

@@ -1,15 +1,15 @@
-//! A whole cluster in one thread, ruled by a seed: the test world.
+//! Deterministic simulation of a whole cluster in one thread, driven by a seed.
 //!
-//! It is part of the library because it assembles the same rooms as production does, and because integration tests and
-//! people who chase a failing seed need it; nothing of a server refers to it.
+//! The simulator is part of the library because it assembles the production modules, and because integration tests and seed
+//! replays need it. No server code refers to it.
 //!
 //! ```text
 //! run(seed) ─▶ Config::draw ─▶ World: Net (real frames) · SimEnv (clock, chance, tasks) · Disk (unsynced tails)
 //!                  chaos: Clients ∥ Nemesis      calm: heal all      checks: History, Oracle, World
 //! ```
 //!
-//! Time is tokio's, paused: it moves on only when nobody has anything to do. Chance comes from the seed alone, every order
-//! that can be seen is that of ordered maps, and so one seed is one run.
+//! The simulator uses tokio's paused clock, which advances only when all tasks are idle. All randomness comes from the seed and
+//! all observable iteration is over ordered maps, so a seed always produces the same run.
 //!
 //! Deliberately absent: sockets, threads, RESP, and real disks; processes are tested elsewhere.
 

@@ -1,7 +1,6 @@
-//! What goes wrong: several sources of faults, side by side, so that faults overlap. Single faults find little.
+//! Fault injection. Several injectors run concurrently, because overlapping faults find far more bugs than single ones.
 //!
-//! Every fault has a name (its source's number, and which of that source's faults it is), by which a replay can leave it
-//! out: so a failing seed is made smaller.
+//! Each fault is identified by its injector and a sequence number. A replay can omit individual faults to shrink a failing run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +14,10 @@ use super::world::{Crash, World};
 use crate::base::rng::Rng;
 use crate::storage::SyncPolicy;
 
-/// A fault: number of its source, and of the fault there.
+/// Identifies a fault: (injector number, sequence number within that injector).
 pub type FaultName = (u16, u16);
 
-/// A source of faults.
+/// A fault injector.
 pub(super) struct Source {
     pub(super) world: Arc<World>,
     pub(super) rng: Rng,
@@ -97,7 +96,7 @@ impl Source {
         }
     }
 
-    /// Ends a node in this way, unless more would be forgotten than may be.
+    /// Crashes a node. Falls back to a plain kill if `crash` would lose more data than replication tolerates.
     pub(super) fn strike(&self, at: usize, crash: Crash) {
         let may = self.is_harmless(crash) || self.world.forgets(at);
         self.world.crash(at, if may { crash } else { Crash::Kill });
@@ -120,8 +119,7 @@ impl Source {
         }
     }
 
-    /// Whether nothing that was acknowledged is forgotten: not so when the power fails, unless disks sync before they
-    /// acknowledge.
+    /// Returns whether `crash` preserves all acknowledged writes. A power cut does so only if every write is synced.
     fn is_harmless(&self, crash: Crash) -> bool {
         match crash {
             Crash::Stop | Crash::Kill => true,
@@ -130,7 +128,7 @@ impl Source {
         }
     }
 
-    /// All nodes at once. Only disks that sync before they acknowledge stand a power cut of all.
+    /// Repeatedly crashes all nodes at once. Uses power cuts only if every write is synced before it is acknowledged.
     async fn blackouts(mut self) {
         loop {
             self.pause(1_000, 6_000).await;
@@ -150,7 +148,7 @@ impl Source {
         }
     }
 
-    /// Every cut heals by itself, whatever else is cut meanwhile.
+    /// Repeatedly partitions the network. Each partition heals independently of any others.
     async fn cuts(mut self) {
         loop {
             self.pause(100, 3_000).await;
@@ -179,12 +177,12 @@ impl Source {
         }
     }
 
-    /// How long a cut or a pause may last that usually lasts no longer than this.
+    /// Returns the maximum duration of a network partition or pause: `usual_ms`, unless the configuration raises it.
     fn at_most(&self, usual_ms: u64) -> u64 {
         usual_ms.max(self.world.config.faults.longest.as_millis() as u64)
     }
 
-    /// Which ways are cut, and what that is called.
+    /// Picks a random network partition. Returns the name of its shape and the directed links to cut.
     fn ways(&mut self) -> (&'static str, Vec<(usize, usize)>) {
         let mut order: Vec<usize> = (0..self.world.len()).collect();
         self.rng.shuffle(&mut order);
@@ -290,7 +288,7 @@ impl Source {
         }
     }
 
-    /// A disk that is full, or whose writes fail, until there is room again and its node opens it anew.
+    /// Repeatedly makes a random disk fail writes for a while, then repairs it.
     async fn sick_disks(mut self) {
         loop {
             self.pause(300, 4_000).await;
@@ -303,7 +301,7 @@ impl Source {
         }
     }
 
-    /// States of disks to which they may return.
+    /// Periodically takes disk snapshots for rollbacks.
     async fn snapshots(mut self) {
         loop {
             self.pause(100, 1_500).await;
@@ -316,12 +314,12 @@ impl Source {
         self.rng.below(self.world.len() as u64) as usize
     }
 
-    /// The number by which the network knows the cuts of this source's latest fault.
+    /// Returns the id under which this injector's latest fault cuts links.
     pub(super) fn name(&self) -> u64 {
         (u64::from(self.number) << 16) + u64::from(self.faults)
     }
 
-    /// Whether the next fault happens.
+    /// Numbers the next fault, and returns false if the replay omits it.
     pub(super) fn acts(&mut self) -> bool {
         self.faults += 1;
         self.world.admits((self.number, self.faults))

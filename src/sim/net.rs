@@ -1,8 +1,7 @@
-//! The network: real frames on links that delay, lose, repeat, hold back and cut.
+//! The simulated network. It carries real frames over links that can delay, drop, duplicate or block them.
 //!
-//! Like TCP it keeps the order of a link, unless the weather says otherwise, and tells a caller in the end that no answer
-//! will come. Commands that are not idempotent (forwarded ones, clears) are never delivered twice: no connection does that,
-//! and nodes rely on it.
+//! Like TCP, a link preserves order unless reordering is injected, and a lost call eventually fails. Non-idempotent requests
+//! (forwarded commands, flushes) are never duplicated: real connections never duplicate them, and nodes rely on that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,30 +28,28 @@ use crate::node::Node;
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::{CommandRequest, LargeRequest, Request, Response};
 
-/// Room for most frames: growing each from nothing is a noticeable part of a run.
+/// The initial buffer capacity for a frame. Growing each buffer from zero noticeably slows a run.
 const USUAL_FRAME_BYTES: usize = 512;
 
-/// What happens to what is sent over a cut link.
+/// How a cut link treats messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// No connection can be made: nothing leaves.
+    /// The connection is refused, so nothing is sent.
     Refuse,
-    /// It is lost on the way.
+    /// Messages are dropped in transit.
     Swallow,
-    /// It arrives when the cut has healed.
+    /// Messages are delayed until the link heals.
     Stall,
 }
 
-/// A node and which of its lives.
+/// A node id and its incarnation.
 pub type NodeIncarnation = (NodeId, u64);
 
-/// An answer, as its caller gets it.
 type Answered = Result<Response, CallError>;
 
-/// An answer that is on its way.
 pub type PendingCall = BoxFuture<'static, Answered>;
 
-/// Gets the two ends of each call, its request, and the function that sends a request.
+/// A test hook that receives each call's sender and receiver, its request, and a function that sends a request.
 pub type Interceptor = Arc<
     dyn Fn((NodeId, NodeId), Request, &dyn Fn(&Request) -> PendingCall) -> PendingCall
         + Send
@@ -64,7 +61,7 @@ pub struct Net {
     /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
     pub(super) addresses: Mutex<Addresses>,
-    /// Stands between all nodes and the network, if a test sets it.
+    /// Intercepts every call, if a test sets it.
     pub interceptor: Mutex<Option<Interceptor>>,
     plant: Option<Plant>,
     began: Instant,
@@ -83,7 +80,7 @@ struct State {
     last_call: u64,
     /// The links that were made, from the dialling node to the dialled one.
     linked: BTreeSet<(NodeIncarnation, NodeIncarnation)>,
-    /// By time, then in the order in which they were sent.
+    /// Pending events, ordered by time and then by send order.
     events: BTreeMap<(Instant, u64), Event>,
     last_event: u64,
 }
@@ -91,19 +88,19 @@ struct State {
 /// A node as the network knows it.
 #[derive(Default)]
 struct Host {
-    /// Where it listens for peers.
+    /// The node's peer address.
     address: Option<String>,
     incarnation: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
-    /// While it is paused: what waits for it.
+    /// The events held back while the node is paused.
     paused: Option<Vec<Event>>,
 }
 
 #[derive(Default)]
 struct Link {
-    /// Nothing sent later arrives before it.
+    /// The latest scheduled arrival. Later messages arrive no earlier, which preserves order.
     last: Option<Instant>,
-    /// By number; the latest counts.
+    /// The active cuts of this link, by id. The highest id takes effect.
     cuts: BTreeMap<u64, Cut>,
     stalled: Vec<Event>,
 }
@@ -111,7 +108,7 @@ struct Link {
 struct Call {
     from: NodeIncarnation,
     to: NodeIncarnation,
-    /// What is asked; only where a bug is planted that wants to know.
+    /// The request, kept only when a bug is planted.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
 }
@@ -136,7 +133,6 @@ enum Event {
 }
 
 impl Net {
-    /// A network without nodes.
     pub fn new(
         oracle: Arc<Mutex<Oracle>>,
         rng: Rng,
@@ -166,7 +162,7 @@ impl Net {
         })
     }
 
-    /// Bytes that were delivered since the run began, of all frames together.
+    /// Returns the total bytes delivered since the run began.
     pub fn delivered(&self) -> u64 {
         self.delivered.load(Ordering::Relaxed)
     }
@@ -193,7 +189,7 @@ impl Net {
         }
     }
 
-    /// A node begins life number `life`.
+    /// Attaches a new incarnation of a node to the network.
     pub fn up(&self, (id, incarnation): NodeIncarnation, node: Arc<Node>, env: Arc<SimEnv>) {
         let address = node.member().map(|member| member.peer_addr());
         let mut state = self.state.lock();
@@ -218,7 +214,7 @@ impl Net {
             .filter(|_| is_open((from, *to)) && is_open((*to, from)))
     }
 
-    /// A node ends: what it was asked is never answered, what it asked is never heard.
+    /// Detaches a stopped node. Pending calls to it fail, and its own calls are dropped.
     pub fn down(&self, id: NodeId) {
         self.addresses.lock().close_links_to(id);
         let mut state = self.state.lock();
@@ -237,12 +233,12 @@ impl Net {
         self.wakeup.notify_one();
     }
 
-    /// Changes the weather.
+    /// Sets the message loss, duplication, reordering and delay.
     pub fn set_weather(&self, weather: Weather) {
         self.state.lock().weather = weather;
     }
 
-    /// Cuts the way from one node to another: cut `number`.
+    /// Cuts the directed link between two nodes. `number` identifies the cut.
     pub fn add_cut(&self, number: u64, from: NodeId, to: NodeId, cut: Cut) {
         self.state
             .lock()
@@ -253,7 +249,7 @@ impl Net {
             .insert(number, cut);
     }
 
-    /// Heals cut `number` of that way; what waited goes on when no other is left.
+    /// Removes cut `number` from a link. Stalled messages are delivered once no cut remains.
     pub fn heal_cut(&self, number: u64, from: NodeId, to: NodeId) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
@@ -271,7 +267,7 @@ impl Net {
         self.wakeup.notify_one();
     }
 
-    /// Heals all cuts.
+    /// Restores all cut links.
     pub fn heal_all(&self) {
         let cut = |state: &State| -> Vec<_> {
             let cuts = |(ends, link): (&(NodeId, NodeId), &Link)| {
@@ -287,7 +283,7 @@ impl Net {
             .for_each(|(number, (from, to))| self.heal_cut(number, from, to));
     }
 
-    /// Breaks the connections between two nodes: what is under way may or may not have arrived.
+    /// Breaks the connections between two nodes. Calls in flight fail, though their requests may still be delivered.
     pub fn break_link(&self, a: NodeId, b: NodeId) {
         let mut state = self.state.lock();
         let ends = |call: &Call| [(a, b), (b, a)].contains(&(call.from.0, call.to.0));
@@ -302,7 +298,7 @@ impl Net {
         self.wakeup.notify_one();
     }
 
-    /// Holds all that comes to and leaves a node, or lets go of it.
+    /// Holds back or releases all messages to and from a node.
     pub fn set_paused(&self, id: NodeId, paused: bool) {
         let mut state = self.state.lock();
         let Some(host) = state.hosts.get_mut(&id) else {
@@ -456,8 +452,8 @@ impl Net {
         }));
     }
 
-    /// Makes a link before its first message, by which the sender learns the layouts that the
-    /// receiver knows. False if they were news: the message was then meant for other owners.
+    /// Simulates the handshake before a link's first message, in which the sender learns the receiver's layouts. Returns false if
+    /// the sender's layouts changed, since the message was then routed by a stale layout.
     fn link(&self, from: NodeIncarnation, to: NodeIncarnation, node: &Arc<Node>) -> bool {
         if !self.state.lock().linked.insert((from, to)) {
             return true;
@@ -526,7 +522,7 @@ impl Net {
         self.finish(call, Ok(response));
     }
 
-    /// Lets a response count for other calls of the same node as well, if that is the bug.
+    /// Planted bug: uses one response to complete other pending calls of the same node.
     fn answer_others(
         &self,
         plant: Plant,
@@ -604,7 +600,7 @@ impl Net {
             .and_then(|host| host.up.clone())
     }
 
-    /// Chance, for bugs: where none is planted nothing is drawn.
+    /// Draws a random number for a planted bug. Runs without a planted bug never call this.
     fn below(&self, bound: u64) -> u64 {
         self.state.lock().rng.below(bound)
     }
@@ -619,7 +615,7 @@ impl Net {
 }
 
 impl State {
-    /// The life of `to`, if both ends are up.
+    /// Returns the incarnation of `to`, if both nodes are up.
     fn both_up(&self, from: NodeIncarnation, to: NodeId) -> Option<u64> {
         let from_up = self
             .hosts
@@ -637,7 +633,7 @@ impl State {
         self.last_call
     }
 
-    /// Puts an event on its way. A `copy` that is lost is no failure.
+    /// Schedules a message for delivery. Losing a duplicate (`copy`) does not fail the call.
     fn send(&mut self, event: Event, copy: bool) {
         let Some((call, from, to)) = event.ends() else {
             return;
@@ -669,7 +665,7 @@ impl State {
         }
     }
 
-    /// When something sent now arrives.
+    /// Picks the arrival time of a message that is being sent.
     fn arrival(&mut self, from: NodeId, to: NodeId) -> Instant {
         let Weather {
             reordering,
@@ -701,7 +697,7 @@ impl State {
         self.events.insert((at, self.last_event), event);
     }
 
-    /// The event, unless it must wait for a paused node.
+    /// Returns the event, or queues it if its receiver is paused.
     fn held(&mut self, event: Event) -> Option<Event> {
         let to = event.ends().map(|(.., to)| to);
         match to
@@ -718,7 +714,7 @@ impl State {
 }
 
 impl Event {
-    /// Call, sender and receiver.
+    /// Returns the call id, the sender and the receiver.
     fn ends(&self) -> Option<(u64, NodeId, NodeId)> {
         match self {
             Event::Request { call, from, to, .. } | Event::Response { call, from, to, .. } => {

@@ -1,10 +1,8 @@
-//! Long-lived data: a few collections, large and small, that are filled before the first fault and
-//! change little afterwards. Where replicas differ in parts of them, comparisons stop in the middle
-//! of a collection and resume.
+//! Long-lived data: a few large and small collections that are preloaded before the first fault and rarely change. They make
+//! anti-entropy stop and resume in the middle of a collection.
 //!
-//! Members are added and taken away one by one; whatever was there before and nobody removed has to
-//! be there in the end. So has a string that was about to end, once a client was told that it will
-//! not.
+//! Clients add and remove single members, and every member that was not removed must remain. So must a string whose TTL was
+//! successfully extended or removed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,12 +19,12 @@ use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::resp::Reply;
 
-/// How often a command is sent again until it is done.
+/// The maximum number of attempts for each preload command.
 const TRIES: u32 = 100;
 /// Members that one command adds.
 const AT_ONCE: u64 = 500;
 
-/// How many members each of these collections has when it begins; none in most runs.
+/// Picks random initial sizes for the preloaded collections.
 pub fn draw(rng: &mut Rng) -> Vec<u64> {
     let sizes: &[u64] = match rng.below(200) {
         0 if rng.clone().chance(0.25) => return vec![100_000, 1, 300],
@@ -39,7 +37,7 @@ pub fn draw(rng: &mut Rng) -> Vec<u64> {
         .collect()
 }
 
-/// The name of an old collection. Every other one lies in one slot with the others, and so in one leaf of the Merkle tree.
+/// Returns the key of a preloaded collection. Even-numbered keys share a hash slot, and thus a Merkle tree leaf.
 fn key(number: usize) -> SimKey {
     format!(
         "k-old{number}{}",
@@ -70,7 +68,7 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
                 if !received.reply.is_error() {
                     break;
                 }
-                // Nodes may still be hearing of each other.
+                // Early attempts may fail while the nodes are still discovering each other.
                 if tried == TRIES {
                     return Err(format!(
                         "nothing has gone wrong yet, and {:?}",
@@ -83,7 +81,7 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
     Ok(())
 }
 
-/// Checks a string whose expiry was to be put off.
+/// Checks that a string still exists if its TTL was successfully extended or removed.
 pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
     let lost = |op: &&Op| match &op.deed {
         Deed::Set(value) => op.is_acknowledged() && !last.contains(value),
@@ -95,12 +93,12 @@ pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String>
 }
 
 impl SimClient {
-    /// Whether the next command is about a long-lived collection.
+    /// Decides at random whether the next command uses the long-lived data.
     pub(super) fn likes_old(&mut self) -> bool {
         !self.world.config.old.is_empty() && self.rng.chance(0.25)
     }
 
-    /// Writes a string that ends soon, and before that has it stay.
+    /// Writes a string with a short TTL, then extends or removes the TTL before it expires.
     async fn prolong(&mut self) {
         let value = self.value();
         let time = 500 + self.rng.below(3_000);

@@ -1,6 +1,6 @@
-//! What nobody in the cluster can know: every version that was ever made, and what each command replaced.
+//! The oracle: a global record of every version ever written and of the versions that each command replaced.
 //!
-//! It watches deltas leave and batches reach disks. It also keeps the trace, by which two runs of a seed are compared.
+//! The oracle observes outgoing deltas and disk writes. It also keeps the event trace used to compare two runs of a seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,35 +21,33 @@ use crate::storage::{Change, Space, Store};
 #[derive(Debug)]
 pub struct Oracle {
     partitions: Partitions,
-    /// Hash of what each dot of each region names: a dot names one thing for ever.
+    /// A hash of the content of each version, to check that no dot is ever reused.
     versions: BTreeMap<(Region, Dot), u64>,
-    /// What the command that wrote a value replaced, by the value's dot, as its first delta said.
+    /// For each written value, by its dot: the versions that it replaced according to its first delta.
     replaced: BTreeMap<(Region, Dot), FanOut>,
-    /// Where each value was seen: values are unique, but a command that was evaluated again has written its value twice.
+    /// The dots under which each value was seen. Values are unique, but a re-evaluated command writes its value twice.
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
-    /// The bytes of the strings that a patch may go over, which the oracle applies by itself.
+    /// The contents of strings that a patch may use as its base. The oracle applies patches independently of the nodes.
     texts: BTreeMap<(Region, Dot), Bytes>,
-    /// Values of SETs that were answered with UNKNOWN, and when.
+    /// The value and reply time of each `SET` that returned `UNKNOWN`.
     given_up: Vec<(Bytes, u64)>,
     /// Values that were first seen in a hint or repair, which does not show when they were written.
     undated: BTreeSet<(Region, Dot)>,
-    /// What must never happen, and did.
     violations: Vec<String>,
     trace: u64,
     events: u64,
 }
 
-/// How a command told of what it replaced.
+/// The versions that a write replaced, according to the delta sent to its replicas.
 #[derive(Debug)]
 struct FanOut {
     replaced: Vec<Dot>,
     at_ms: u64,
-    /// More than one peer was told so at once: that is a command and no repair, which may say less.
+    /// Several peers were sent the delta at once, so it came from the write itself. A repair may list fewer replaced versions.
     certain: bool,
 }
 
 impl Oracle {
-    /// An oracle that has seen nothing.
     pub fn new(partitions: Partitions) -> Oracle {
         Oracle {
             partitions,
@@ -65,28 +63,26 @@ impl Oracle {
         }
     }
 
-    /// Takes an event into the trace.
+    /// Adds an event to the trace hash.
     pub fn trace(&mut self, at_ms: u64, what: &[u8]) {
         self.trace = xxh3_64_with_seed(what, self.trace.wrapping_add(at_ms));
         self.events += 1;
     }
 
-    /// Hash over all events, and how many there were.
+    /// Returns the trace hash and the number of events.
     pub fn traced(&self) -> (u64, u64) {
         (self.trace, self.events)
     }
 
-    /// Records a violation.
     pub fn violate(&mut self, what: String) {
         self.violations.push(what);
     }
 
-    /// The violations recorded so far.
     pub fn violations(&self) -> &[String] {
         &self.violations
     }
 
-    /// A delta leaves a node that gives dots as `actor`.
+    /// Records a delta sent by the node whose actor id is `actor`.
     pub fn sees_delta(&mut self, at_ms: u64, actor: ActorId, delta: &Delta, is_repair: bool) {
         for (row, change) in &delta.rows {
             for version in &change.new {
@@ -110,7 +106,7 @@ impl Oracle {
         }
     }
 
-    /// A version of a delta with its text whole; none if that cannot be told.
+    /// Returns the version with its patch applied; `None` if the full value cannot be reconstructed.
     fn patched(&self, region: Region, version: &Version) -> Option<Version> {
         let mut version = version.clone();
         if let Some(text) = version.payload.text_mut().filter(|it| it.large().is_some()) {
@@ -147,13 +143,12 @@ impl Oracle {
         }
     }
 
-    /// A client is told that the outcome of setting `value` is unknown.
+    /// Records that the write of `value` returned an unknown outcome to its client.
     pub fn sees_given_up(&mut self, at_ms: u64, value: &[u8]) {
         self.given_up.push((Bytes::copy_from_slice(value), at_ms));
     }
 
-    /// Checks that no value was first written more than `grace_ms` after its client was told that
-    /// the outcome is unknown.
+    /// Checks that no value was first written more than `grace_ms` after its client received an unknown outcome.
     pub fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
         for (value, answered_ms) in &self.given_up {
             let first = self
@@ -172,12 +167,12 @@ impl Oracle {
         Ok(())
     }
 
-    /// A batch reaches a disk. Its pages can be read only from the `store` that has taken it.
+    /// Records a batch written to a disk. Paged values are included only if `store`, which holds the batch, is given.
     pub fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
             if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
-                // It has the dot of what it stands for.
+                // Skip index rows: they share the dot of the row that they index.
                 continue;
             }
             let (Some(token), Ok(mut cell)) = (
@@ -201,7 +196,7 @@ impl Oracle {
         }
     }
 
-    /// All that the command that wrote a value replaced, if that is certain.
+    /// Returns all versions that the write of `value` replaced; `None` if the full list is unknown.
     pub fn all_replaced_by(&self, value: &Bytes) -> Option<Vec<Dot>> {
         let fan_outs = self
             .places_of(value)
@@ -216,7 +211,7 @@ impl Oracle {
         (!all.is_empty()).then(|| all.concat())
     }
 
-    /// The dots that the write of `value` was seen to replace; there may be more.
+    /// Returns the versions that the write of `value` is known to have replaced. There may be more.
     pub fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
         let fan_outs = self
             .places_of(value)
@@ -225,7 +220,7 @@ impl Oracle {
         fan_outs.flat_map(|fan_out| fan_out.replaced.iter().copied())
     }
 
-    /// Where a value was seen.
+    /// Returns the regions and dots under which `value` was seen.
     pub fn places_of(&self, value: &Bytes) -> &[(Region, Dot)] {
         self.values.get(value).map_or(&[], Vec::as_slice)
     }

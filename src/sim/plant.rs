@@ -1,7 +1,7 @@
-//! Planted bugs: what the simulator must catch, to be worth believing when it catches nothing.
+//! Planted bugs: deliberate defects that test whether the simulator detects errors.
 //!
-//! All of them are planted where nodes meet their world (messages on their way, what a disk does, with what a node is
-//! started), so that the code under test carries no switch and is the code that ships.
+//! All bugs are injected at a node's boundary (messages, disk, startup parameters), so the code under test is the unmodified
+//! production code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,154 +29,153 @@ use crate::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A bug.
+        /// A deliberate bug that the simulator should detect.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Plant {
             $($(#[$doc])* $name,)*
         }
 
         impl Plant {
-            /// All of them.
             pub const ALL: &[Plant] = &[$(Plant::$name,)*];
         }
     };
 }
 
 plants! {
-    /// A delta does not say what it replaced.
+    /// A delta omits the versions that it replaced.
     SupersededForgotten,
     /// A delta is acknowledged and not applied.
     AcknowledgedUnapplied,
-    /// A peer that does not answer counts as one that has it.
+    /// A write to a peer that does not reply counts as acknowledged.
     SilenceIsConsent,
-    /// A peer that refuses counts as one that has it.
+    /// A write that a peer refuses counts as acknowledged.
     RefusalIsConsent,
     /// One peer's acknowledgement counts for two.
     CountedTwice,
-    /// A stand-in counts as the owner it sits for, although a client said that only owners count.
+    /// A stand-in counts towards a quorum although the client requested a strict one.
     StandInCountsAsOwner,
     /// A forwarded command runs twice.
     ForwardedTwice,
-    /// A forwarded command of which nothing is known is said not to have been sent, so that it is sent again.
+    /// A forwarded command with an unknown outcome is reported as unsent, so it is retried.
     RetriedBlindly,
-    /// A deposed coordinator is told that all is well.
+    /// A deposed coordinator receives success instead of a rejection.
     DeposedUnheard,
-    /// A conditional change that had not seen everything is told that all is well.
+    /// A conditional write that conflicts with an unseen version is reported as successful.
     ConflictUnheard,
-    /// Whatever term is claimed is granted.
+    /// Every claim of a coordinator term is granted.
     ClaimsGrantedBlindly,
-    /// Terms do not outlive a restart.
+    /// Coordinator terms are not persisted across restarts.
     TermsForgotten,
-    /// A replica that is asked about a row says that it has nothing to add.
+    /// A replica always replies to a read that it has no newer versions.
     RowsUnasked,
-    /// What is gone is not said of a row.
+    /// A replica's reply to a read omits deletions.
     RowsWithoutDeletions,
     /// Read repair keeps the latest version and drops its siblings.
     RepairByTime,
-    /// A sync takes over the peer's clock before it has the rows.
+    /// Anti-entropy merges the peer's clock before it has fetched the rows.
     ClockBeforeRows,
-    /// A sync takes the peer's clock as it is later than the trees.
+    /// Anti-entropy uses a peer's clock that is newer than the compared Merkle trees.
     ClockAfterTrees,
-    /// A sync learns nothing of what the peer has seen, so that what was deleted there stays here.
+    /// Anti-entropy ignores the peer's clock, so the peer's deletions do not propagate.
     SyncIgnoresDeletions,
-    /// Every tree looks like every other.
+    /// Merkle trees always compare as equal.
     TreesAlwaysEqual,
-    /// A sync gets rows that are older than the clock it began with.
+    /// Anti-entropy receives rows that are older than the clock that it started with.
     SyncedRowsStale,
-    /// A sync misses the last row of each page.
+    /// Anti-entropy skips the last row of each page.
     PagesCutShort,
-    /// Of the key ranges that differ, the last is never asked about.
+    /// Anti-entropy skips the last of the differing key ranges.
     KeyRangesSkipped,
-    /// A clear names changes that are yet to come.
+    /// A database flush also covers future writes.
     ClearReachesTooFar,
-    /// A clear is acknowledged and not applied.
+    /// A database flush is acknowledged but not applied.
     ClearUnheard,
-    /// An owner that is to pull from a stand-in says that it has and has not.
+    /// An owner acknowledges a request to pull data from a stand-in without pulling it.
     PulledInWordOnly,
     /// A replica writes a patch over zeros instead of over its base.
     PatchOverNothing,
-    /// A disk takes the row of a patched value without its new sectors.
+    /// The disk stores the row of a patched value but drops its changed sectors.
     SectorsUnwritten,
-    /// Each part of a loan is read from its beginning.
+    /// In a multi-part transfer, every part is read from offset 0.
     PartsMisplaced,
-    /// A stand-in keeps a hint and not the rows.
+    /// A stand-in stores a hint but not the written rows.
     HintWithoutRows,
-    /// A stand-in forgets the rows it gave back, and keeps the clock that says it has seen them.
+    /// After handoff, a stand-in deletes its rows but keeps the clock that covers them.
     RowsForgottenWithoutClock,
-    /// A disk says that it has synced and has not.
+    /// The disk reports a successful sync without syncing.
     DiskLies,
     /// A batch loses a row.
     BatchTorn,
-    /// What clocks gained is not stored with the rows.
+    /// Clock updates are not persisted with the rows.
     NotesForgotten,
-    /// A node that starts again counts from where its first life began, and asks nobody.
+    /// A restarted node resets its version counter to the initial value without consulting its peers.
     DotsReused,
-    /// A node that comes back with nothing takes itself for new.
+    /// A node that restarts with a wiped disk considers itself new.
     WipeUnnoticed,
-    /// A node does not notice that its machine went down.
+    /// A node does not detect that its machine rebooted.
     BootUnnoticed,
-    /// A node that has forgotten something counts in quorums.
+    /// A node that has lost data counts in quorums.
     AmnesiaIgnored,
-    /// An increment of a score is told as what the score has come to.
+    /// A score increment is replicated as the resulting absolute score.
     ScoresToldAsValues,
-    /// Members of sorted sets are not stored where their scores say.
+    /// The score index of sorted sets is not written to disk.
     PlacesForgotten,
-    /// Others are not told when fields of hashes end.
+    /// Expiry times of hash fields are not replicated.
     EndsUntold,
-    /// WAIT counts replicas that do not have it.
+    /// `WAIT` counts replicas that lack the write.
     WaitBelievesAll,
     /// A page of a scan misses a key.
     ScansCutShort,
-    /// Partitions change hands before their new owners have pulled them.
+    /// Partitions switch owners before the new owners have copied them.
     HeldInWordOnly,
-    /// Members are taken to act by a layout that they have not heard of.
+    /// Members are assumed to use a layout that they have not received.
     LayoutUnheard,
-    /// While owners change a write needs no quorum of the new ones.
+    /// During an ownership change, writes need no quorum of the new owners.
     NewOwnersUntold,
-    /// A node that is to give up a partition forgets it at once.
+    /// An old owner deletes a partition as soon as the layout change starts.
     FormerOwnersForget,
-    /// A removed node is treated as a member, and is not told of its removal.
+    /// A removed node is treated as a member and is not notified of its removal.
     RemovedHeard,
-    /// All databases have as many owners as the one that has most, whatever their quorums are sized for.
+    /// All databases use the highest replication factor, regardless of their quorum sizes.
     OneNForAll,
-    /// Only those regions of a partition are compared that all of its owners own.
+    /// Anti-entropy skips databases that have fewer owners than their partition.
     FewerOwnersUncompared,
-    /// A node that coordinates a region without owning it is not told of its rows.
+    /// A node that coordinates a region without owning it receives empty replies to its reads.
     ProxyUnanswered,
-    /// What a page of a comparison did not come to is taken for equal.
+    /// Anti-entropy treats all rows beyond the first page as equal.
     PagesTakenForAll,
-    /// Of two rows of a page each gets what the other one has.
+    /// The values of two rows in an anti-entropy page are swapped.
     RowsMisplaced,
-    /// A forwarded command may be begun whenever it arrives.
+    /// Forwarded commands have no deadline.
     CommandsWithoutEnd,
-    /// A coordinator deletes what has expired by its own rows, without hearing the others.
+    /// A coordinator deletes expired keys based on its own copy, without consulting the other replicas.
     ReapedUnasked,
-    /// Nodes do not hear which peers the others reach.
+    /// Nodes do not learn which peers other nodes can reach.
     OwnEyesOnly,
-    /// Owners of a partition that only change places are taken to hold all that is to be theirs.
+    /// No data is copied when a layout change only reorders a partition's owners.
     OrderAloneUnpulled,
-    /// Both ends of a broken link coordinate, and neither learns what the other has built on.
+    /// Both ends of a broken link act as coordinator, and conflicts between their writes go undetected.
     TwoCoordinators,
-    /// A drained node joins with the weight that it has.
+    /// A drained node keeps its weight of 0 when it rejoins.
     JoinKeepsWeight,
-    /// The time that an answer has waited counts as an error of its sender's clock.
+    /// The network delay of a reply is counted as clock skew.
     DelayTakenForSkew,
-    /// Each row of a collection is sought from the first one, so that reading or recounting it costs the square of its size.
+    /// Each row of a collection is found by scanning from the first row, so reading or recounting takes quadratic time.
     RowsSoughtFromTheFirst,
     /// A batch is acknowledged and not applied.
     BatchUnapplied,
     /// A read lease lasts longer for its holder than for the owner that gave it.
     LeaseTooLong,
-    /// The clock of a paused node stands still, so that it takes its leases for good when it goes on.
+    /// A paused node's clock stops, so it considers expired leases valid when it resumes.
     PauseUnnoticed,
-    /// Leases are not given up at a change of layout, and last for good.
+    /// Read leases survive a layout change and never expire.
     LeaseKeptOverLayouts,
-    /// A welcome names the member that was dialled, whichever node sends it.
+    /// The handshake assumes that the node at a member's address is that member.
     AddressTakenForMember,
 }
 
 impl Plant {
-    /// What becomes of a request on its way.
+    /// Applies the planted bug to a request in transit.
     pub fn on_request(self, request: &mut Request) {
         match (self, request) {
             (
@@ -286,7 +285,7 @@ impl Plant {
         }
     }
 
-    /// What `node` answers in place of what it would. `chance` is a number below 100.
+    /// Returns the faulty response that replaces the real one from `node`, if any. `chance` is a random number below 100.
     pub fn answer(self, node: &Arc<Node>, request: &Request, chance: u64) -> Option<Response> {
         match (self, request) {
             (
@@ -344,7 +343,7 @@ impl Plant {
         }
     }
 
-    /// The peer that `node` takes a request of `from` to come from.
+    /// Returns the sender to which `node` attributes a request from `from`.
     pub fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
         let is_reached =
@@ -360,7 +359,7 @@ impl Plant {
         }
     }
 
-    /// What becomes of a response to what `asker` asked of `answerer`.
+    /// Applies the planted bug to a response in transit from `answerer` to `asker`.
     pub fn on_response(
         self,
         asked: &Request,
@@ -468,7 +467,7 @@ impl Plant {
         }
     }
 
-    /// The result that a caller gets for an unanswered request.
+    /// Returns the result that a caller receives for an unanswered request.
     pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
             (
@@ -483,7 +482,7 @@ impl Plant {
         }
     }
 
-    /// Whether an answer is not waited for.
+    /// Returns whether the bug makes the caller stop waiting for the response early.
     pub fn is_impatient(self, request: &Request) -> bool {
         self == Plant::SilenceIsConsent
             && matches!(
@@ -534,7 +533,7 @@ impl Plant {
             Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => {
                 stands_in && sloppy && crashes + cuts > 0
             }
-            // With one owner a partition goes from one node to another, and nobody else has what the new one lacks.
+            // With a single owner, no other replica can supply the data that the new owner missed.
             Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold
                 if config.owners() == 1 =>
             {
@@ -571,7 +570,7 @@ impl Plant {
             Plant::ClearReachesTooFar => config.flushes,
             Plant::ClearUnheard => config.flushes && strict && ambushes > 0,
             Plant::RefusalIsConsent => strict && sick_disks && ambushes > 0,
-            // A coordinator and one other are two.
+            // Double counting matters only if W > 2: the coordinator and one peer already make two.
             Plant::CountedTwice => config.write_quorum() > 2 && strict && cuts + ambushes > 0,
             Plant::SupersededForgotten
             | Plant::AcknowledgedUnapplied
@@ -590,7 +589,7 @@ impl Plant {
         }
     }
 
-    /// Whether it needs values that are paged.
+    /// Returns whether the bug needs large values to take effect.
     pub fn is_about_large_values(self) -> bool {
         matches!(
             self,
@@ -598,7 +597,7 @@ impl Plant {
         )
     }
 
-    /// Whether it needs changes that travel in batches, or read leases.
+    /// Returns whether the bug needs batched replication or read leases to take effect.
     pub fn is_about_streams_or_leases(self) -> bool {
         matches!(
             self,
@@ -609,7 +608,7 @@ impl Plant {
         )
     }
 
-    /// Whether only clients that use collections can notice it.
+    /// Returns whether only collection commands can expose the bug.
     pub fn is_about_collections(self) -> bool {
         matches!(
             self,
@@ -617,7 +616,7 @@ impl Plant {
         )
     }
 
-    /// Whether the answer to one request is taken for the answer to another of the same node as well.
+    /// Returns whether the bug treats the response to `one` as a response to `other` too.
     pub fn confuses(self, one: &Request, other: &Request) -> bool {
         match (self, one, other) {
             (
@@ -629,7 +628,7 @@ impl Plant {
         }
     }
 
-    /// What of a batch reaches the disk. `chance` is a random number.
+    /// Applies the planted bug to a batch before it is written. `chance` is a random number.
     pub fn on_batch(self, batch: &mut Batch, chance: u64) {
         let hints = batch
             .iter()
@@ -662,7 +661,7 @@ impl Plant {
     }
 }
 
-/// What a node does by itself under [`Plant::ReapedUnasked`].
+/// Implements [`Plant::ReapedUnasked`]: deletes expired keys without consulting other replicas.
 pub async fn reap_unasked(node: Arc<Node>) {
     let coordinator = &node.coordinator;
     let replica = node.replica();
@@ -699,8 +698,8 @@ fn miss_everybody(outlook: &mut Outlook) {
     outlook.misses = (0..32).map(|at| NodeId(0x1000 + at)).collect();
 }
 
-/// A mark that says that its node stopped in order, so that its stored clocks are all it ever counted: after format,
-/// actor, ceiling and floor.
+/// Sets the `MARK` file's clean-shutdown flag, so that the node trusts its stored clocks. The flag follows the format, actor,
+/// ceiling and floor fields.
 pub fn forget_counting(mark: &[u8]) -> Bytes {
     const CLEAN: usize = 1 + 8 + 8 + 8;
     let mut mark = mark.to_vec();
@@ -711,14 +710,14 @@ pub fn forget_counting(mark: &[u8]) -> Bytes {
     mark.into()
 }
 
-/// The row that a node that stopped in order would have written last: the mark's ceiling, after
-/// format and actor.
+/// Fakes the last row that a clean shutdown writes. Its value is the `MARK` file's counter ceiling, which follows the format and
+/// actor fields.
 pub fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
     ((space, key) == (Space::Node, LAST_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
 }
 
-/// Whether a row is one of the log of notes; records of whole clocks begin with another letter.
+/// Returns whether a row belongs to the log of clock updates rather than to a clock checkpoint.
 fn is_note(space: Space, key: &Bytes) -> bool {
     space == Space::Clocks && key.len() == 9
 }
@@ -745,7 +744,7 @@ fn send_as_value(version: &mut Version) {
     }
 }
 
-/// Forgets what the layout on its way gives to others.
+/// Deletes the regions that the pending layout assigns to other nodes.
 fn forget_what_moves(node: &Arc<Node>) {
     let members = node.membership();
     let Some(change) = members.layouts.change() else {

@@ -1,4 +1,4 @@
-//! One run: chaos, then calm, then checks.
+//! One simulation run: a workload under faults, then recovery, then checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,40 +33,39 @@ use crate::commands::core::session::Quorum;
 use crate::model::TextSizes;
 use crate::model::Visible;
 
-/// How long nodes may take to heal once everything is calm.
+/// The time allowed for recovery after all faults have ended.
 const HEALING: Duration = Duration::from_secs(60);
-/// How long a coordinator may take to settle in its term once everything is calm.
+/// The time allowed for coordinators to establish their terms after all faults have ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Collections of so many members take longer, by this for each: a small page holds a dozen, and several changes of layout
-/// may move them one after the other.
+/// Collections of at least this size get extra recovery time per member: a small page holds only a dozen members, and several
+/// layout changes may move them in succession.
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
 /// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// Its seed.
     pub seed: u64,
-    /// What the seed drew.
+    /// The configuration generated from the seed.
     pub config: SimConfig,
-    /// What must not have happened, in the order in which it was found; nothing if all is well.
+    /// The invariant violations in order of discovery; empty if the run passed.
     pub violations: Vec<String>,
-    /// Those of the violations that an assertion found, and not a checker.
+    /// The violations found by assertions rather than by checkers.
     pub failed_assertions: Vec<String>,
-    /// Hash over everything that was sent and answered: the same for the same seed.
+    /// A hash of all requests and responses. The same seed gives the same hash.
     pub trace: u64,
-    /// How many events that is over.
+    /// The number of events hashed into `trace`.
     pub events: u64,
-    /// Commands; and of them done, not done, unknown.
+    /// The total number of commands, and the counts by outcome: done, not done, unknown.
     pub ops: (usize, [usize; 3]),
-    /// Why commands were not done, or nobody knows whether, and how often.
+    /// The number of failed or indeterminate commands, by error text.
     pub refusals: BTreeMap<String, u64>,
-    /// How much time passed in it.
+    /// The simulated duration of the run.
     pub simulated: Duration,
     /// How many faults of each kind happened.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Each of those that can be left out of a replay.
+    /// The injected faults that a replay can omit individually.
     pub named_faults: Vec<FaultName>,
 }
 
@@ -77,15 +76,15 @@ pub struct Choice {
     pub plant: Option<Plant>,
     /// Faults to leave out.
     pub left_out: BTreeSet<FaultName>,
-    /// Whether half of the commands are about collections.
+    /// Whether half of the commands operate on collections.
     pub collections: bool,
-    /// Whether layouts stay as they are, and nobody comes or goes for good.
+    /// Disables membership and layout changes.
     pub still: bool,
-    /// Whether all databases have one N.
+    /// Gives all databases the same replication factor.
     pub alike: bool,
-    /// Whether all clients are strict and nobody ends: only links, clocks and the like go wrong.
+    /// Uses strict quorums and injects no crashes, only network and timing faults.
     pub only_links: bool,
-    /// Whether replicas are hardly ever compared: what comparisons mend stays to be seen.
+    /// Runs anti-entropy rarely, so that it does not hide divergence between replicas.
     pub seldom_compared: bool,
 }
 
@@ -97,18 +96,18 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         ..SimConfig::draw(&mut rng)
     };
     if choice.plant.is_some_and(|it| !it.is_about_large_values()) {
-        // Other bugs would only be harder to find: plants do not see what is lent.
+        // Disable large values: other planted bugs cannot alter messages that are sent in parts.
         config.text_sizes = TextSizes::default();
     }
     if choice.plant.is_some() {
-        // A command that is refused shows no bug.
+        // Disable memory shortages: a refused command cannot expose the bug.
         config.faults.shortage = 0.0;
     }
     if choice
         .plant
         .is_some_and(|it| it != Plant::AddressTakenForMember)
     {
-        // Other plants do not see the members and layouts that a handshake brings.
+        // Disable address changes: other planted bugs cannot alter the membership sent in a handshake.
         config.faults.moves = false;
     }
     if choice.alike {
@@ -145,10 +144,10 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     };
     match rested.await {
         Ok(()) => {
-            // If the owners differ, the histories still tell what that has cost the clients.
+            // Check the histories even if replicas diverge, to show the effect on clients.
             let converged = converge(&world).await;
             streams::drain(&world, &history).await;
-            // What that wrote is on its way.
+            // Wait for the writes made by draining the streams to replicate.
             sleep(world.config.options.sync_interval).await;
             let mut found = Vec::from_iter(converged.err());
             found.extend(checks(&world, &history.lock()));
@@ -165,7 +164,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     let oracle = world.oracle.lock();
     let mut violations = oracle.violations().to_vec();
     if world.config.drift == 0 {
-        // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
+        // A broken link returns `UNKNOWN` at once, but the forwarded command may still start for two peer timeouts.
         violations.extend(
             oracle
                 .nothing_is_late(2 * world.config.options.peer_timeout.as_millis() as u64)
@@ -194,7 +193,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     }
 }
 
-/// Gives failed assertions their place among the violations, at most a moment late.
+/// Periodically adds failed assertions to the violations, so that they appear roughly in order.
 async fn watch_assertions(world: Arc<World>, failed: Arc<Mutex<Vec<String>>>) {
     loop {
         sleep(Duration::from_millis(250)).await;
@@ -209,7 +208,7 @@ fn note_assertions(world: &World, failed: &Mutex<Vec<String>>) {
     }
 }
 
-/// The next ping corrects a wrong judgement, so a look at the end would find none.
+/// Checks measured clock offsets throughout the run. The next ping corrects a wrong offset, so a final check would miss it.
 async fn watch_clocks(world: Arc<World>) {
     loop {
         sleep(Duration::from_millis(250)).await;
@@ -243,7 +242,7 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
         .collect();
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended badly: {error}"))?;
-        // Clients that still wait for an answer get it while the faults go on.
+        // Faults continue until all clients have received their last reply.
     }
     drop(faults);
     Ok(())
@@ -259,12 +258,12 @@ fn healing_time(world: &World) -> Duration {
     HEALING + MOVING_A_MEMBER * large as u32
 }
 
-/// Time for what still hides, expires or repairs.
+/// Returns the time to allow for pending expiry and repair.
 fn resting_time(world: &World) -> Duration {
     Duration::from_secs(2) + 4 * world.config.options.max_skew
 }
 
-/// Heals everything, and waits until every node serves.
+/// Ends all faults and waits until every node serves requests.
 async fn calm(world: &Arc<World>) -> Result<(), String> {
     world.calm();
     let timeout = healing_time(world);
@@ -303,7 +302,7 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
     coordinators_settle(world).await
 }
 
-/// Waits until all owners are equal.
+/// Waits until all replicas have converged.
 async fn converge(world: &Arc<World>) -> Result<(), String> {
     let rest = resting_time(world);
     let end = Instant::now() + healing_time(world);
@@ -313,7 +312,7 @@ async fn converge(world: &Arc<World>) -> Result<(), String> {
             Ok(()) => {
                 check::sound(world)?;
                 coordinators_settle(world).await?;
-                // What ends between two looks is counted by one and not by the other.
+                // Wait for imminent expiries: a key that expires between two counts would make them differ.
                 let end = Instant::now() + 2 * rest;
                 while check::ends_within(world, rest)? && Instant::now() < end {
                     sleep(world.config.options.sync_interval).await;
@@ -392,7 +391,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             check_moved(ops, history.of(&other), [&last, &there])
         }
         Some(b'm') => Ok(()),
-        // Clocks decide whether it had ended when it was to stay.
+        // With this much clock skew, the key may have expired before its TTL was extended.
         Some(b'b') if config.faults.skew_ms > config.options.max_skew.as_millis() as u64 / 2 => {
             Ok(())
         }
@@ -402,7 +401,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             let shown = Visible::of(cell.versions(), 0)
                 .map(|visible| visible.text())
                 .unwrap_or_default();
-            // A write of unknown outcome stays beside it if its term is not known: a node that died has forgotten it.
+            // A crashed node forgets the term of an indeterminate write, which may then remain as a sibling.
             if config.all_follow() && config.faults.nobody_ends() {
                 check_shown(ops, shown.whole())
             } else {
@@ -422,7 +421,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
     }
 }
 
-/// With nothing going wrong there is one coordinator: no siblings, nothing refused and nothing unknown.
+/// Checks that a fault-free run produced no failed commands, unknown outcomes or unexpected siblings.
 fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
     let has_failed = |op: &&Op| op.outcome != Outcome::Done && op.deed != Deed::Move;
     if let Some(op) = ops.iter().find(has_failed) {

@@ -1,8 +1,8 @@
-//! What holds for keys that only one client writes, one command after the other at whichever node, and for locks.
+//! Checks for locks, and for keys that a single client writes sequentially through any node.
 //!
-//! Where only owners count and quorums meet (R + W > N, W > N/2) such a key behaves as on one Redis, but for commands of which
-//! the client was not told whether they were done: those may be done at any later time, once. Otherwise only what was
-//! acknowledged counts: the last of it is there, or one of unknown outcome replaced it.
+//! With strict, overlapping quorums (R + W > N, W > N/2), such a key behaves as on a single Redis server, except that a command
+//! with an unknown outcome may take effect once at any later time. Otherwise the only guarantee is that the last acknowledged
+//! value remains, unless a command with an unknown outcome replaced it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,7 @@ use bytes::Bytes;
 
 use super::history::{Deed, Op, Outcome};
 
-/// A register that only one client writes.
-/// `follow`: its writes follow each other; `meet`: its reads find them.
+/// Checks a single-writer register. `follow` is whether writes are serialized, and `meet` whether read and write quorums overlap.
 pub fn check_own(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
@@ -50,9 +49,8 @@ pub fn check_own(
     }
 }
 
-/// Whether a later writer may have missed the value of `op`, because a command of unknown outcome
-/// had replaced or removed it. If that command's coordinator forgets it before replicating it, the
-/// hidden value is there again, beside the later one.
+/// Returns whether a later writer may have missed the value of `op` because a command with an unknown outcome had replaced or
+/// removed it. If that command is lost before it is replicated, the value reappears as a sibling.
 fn is_hidden(ops: &[Op], op: &Op) -> bool {
     let changes = |by: &&Op| by.value().is_some() || by.deed == Deed::Delete;
     let behind = ops.iter().filter(changes).filter(|by| by.began > op.ended);
@@ -67,9 +65,9 @@ fn is_hidden(ops: &[Op], op: &Op) -> bool {
         .any(|by| by.began < replaced)
 }
 
-/// A register that many clients write, none of them anything conditional on others: what was over before a write or a
-/// deletion began that was acknowledged is gone, in the end if `follow`, and for reads that begin later if `meet`; and reads
-/// find what was acknowledged before.
+/// Checks a multi-writer register with unconditional writes. An acknowledged write or deletion must replace all writes that
+/// completed before it started: in the final state if `follow`, and for later reads if `meet`. Those reads must also see earlier
+/// acknowledged writes.
 pub fn check_order(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
@@ -119,7 +117,7 @@ pub fn check_order(
     Ok(())
 }
 
-/// A read between writes: it finds the latest that was acknowledged, or what one of unknown outcome made of it.
+/// Checks that a read returns the latest acknowledged value, or the result of a write with an unknown outcome.
 fn check_own_read(
     ops: &[Op],
     known: &[&Op],
@@ -174,7 +172,7 @@ pub fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(),
     }
 }
 
-/// Two keys between which one client moves a value: with every outcome known they hold what they would on one Redis.
+/// Checks two keys between which one client moves a value. If all outcomes are known, they must end as on a single Redis server.
 pub fn check_moved(one: &[Op], other: &[Op], last: [&BTreeSet<Bytes>; 2]) -> Result<(), String> {
     let mut ops: Vec<(&Op, usize)> = one
         .iter()
@@ -246,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn of_ones_own_register_only_the_last_acknowledged_value_may_be_there() {
+    fn single_writer_checker_detects_lost_writes_and_false_siblings() {
         let ops = [set(1, "a"), set(2, "b")];
         assert_eq!(check_own(&ops, &values(&["b"]), true, true), Ok(()));
         assert!(
@@ -264,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_register_of_many_nothing_outlives_or_hides_what_was_acknowledged_after_it() {
+    fn multi_writer_checker_detects_stale_reads_and_surviving_overwritten_values() {
         let read = |at, found: Option<&'static str>| {
             op(at, Deed::Get(found.map(Bytes::from)), Outcome::Done)
         };
@@ -308,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_ones_own_register_finds_what_was_acknowledged_before_it() {
+    fn single_writer_checker_detects_stale_reads() {
         let read =
             |found: Option<&'static str>| op(3, Deed::Get(found.map(Bytes::from)), Outcome::Done);
         let with = |found| [set(1, "a"), set(2, "b"), read(found)];
@@ -321,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_hold_a_lock_at_once_are_found() {
+    fn lock_checker_detects_two_simultaneous_holders() {
         let back =
             |at, token: &'static str| op(at, Deed::Remove(values(&[token])), Outcome::Unknown);
         let (a, b) = (set(1, "a"), set(3, "b"));
@@ -338,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_where_it_was_moved_to() {
+    fn rename_checker_detects_a_value_left_at_the_source_key() {
         let ops = [set(1, "a"), op(2, Deed::Move, Outcome::Done)];
         assert_eq!(
             check_moved(&ops, &[], [&values(&[]), &values(&["a"])]),

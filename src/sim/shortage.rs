@@ -1,11 +1,11 @@
-//! Memory that runs short, so that seeds meet the refusals of `maxmemory`.
+//! Simulated memory shortages, which exercise the `maxmemory` refusals.
 //!
 //! The nodes ask the real [headroom](crate::memory), whose gauge is simulated: for each moment the seed decides
 //! whether memory is exhausted. So a command may be refused while it reads, commits or travels. The allocator plays no part, and
 //! each thread has its own headroom, so one seed is still one run.
 //!
-//! Only large work is ever refused, and clients send some of it meanwhile. An `OOM` reply says that nothing was done, and
-//! the checkers hold the nodes to that.
+//! Only large commands are refused, so clients send some during a shortage. The checkers verify that a command with an `OOM`
+//! reply had no effect.
 
 use std::cell::RefCell;
 
@@ -19,19 +19,19 @@ use crate::base::rng::Rng;
 use crate::memory::{HEADROOM, Headroom, MemoryGauge, NO_MEMORY, STEP};
 use crate::resp::Reply;
 
-/// So high that the claims of small runs do not add up to it.
+/// The memory limit, set high enough that a run's reservations alone never reach it.
 const LIMIT: usize = 1 << 30;
-/// Members that one `SADD` adds: enough that their commit has to claim memory.
+/// The number of members per `SADD`, enough that the commit has to reserve memory.
 const MEMBERS: usize = 100;
 
 struct Gauge {
     rng: Rng,
-    /// The chance that there is no memory at some moment.
+    /// The probability that memory is exhausted at any given instant.
     chance: f64,
     /// The moment of the last reading.
     moment: Instant,
     is_exhausted: bool,
-    /// What work takes between two readings. If nothing, only its commit has to claim memory.
+    /// The simulated bytes allocated between two readings. If 0, only commits have to reserve memory.
     growth: u64,
     taken: u64,
 }
@@ -40,7 +40,8 @@ thread_local! {
     static GAUGE: RefCell<Option<Gauge>> = const { RefCell::new(None) };
 }
 
-/// Reads the gauge. It is drawn once for each moment, or work that reads it often would always be refused.
+/// Reads the simulated memory gauge. Its state is drawn once per instant; otherwise a command that reads it often would always be
+/// refused.
 fn read<T: Default>(reading: impl FnOnce(&Gauge) -> T) -> T {
     GAUGE.with_borrow_mut(|gauge| {
         let Some(gauge) = gauge else {
@@ -61,11 +62,11 @@ const READINGS: MemoryGauge = MemoryGauge {
     taken_by_thread: || read(|gauge| gauge.taken),
 };
 
-/// Memory is short for all nodes of this thread, until this is dropped.
+/// A guard that enables memory shortages for all nodes on this thread until it is dropped.
 pub(super) struct Shortage(());
 
 impl Shortage {
-    /// Begins a shortage in which there is no memory at any one moment with this chance.
+    /// Starts a shortage. `chance` is the probability that memory is exhausted at any given instant.
     pub(super) fn begin(chance: f64, rng: Rng) -> Shortage {
         Headroom::separate_this_thread();
         GAUGE.set(Some(Gauge {
@@ -89,12 +90,12 @@ impl Drop for Shortage {
 }
 
 impl SimClient {
-    /// Whether the next command is to be large enough to be refused.
+    /// Decides at random whether to send a command that is large enough to get an `OOM` error.
     pub(super) fn likes_large(&mut self) -> bool {
         HEADROOM.is_limited() && self.rng.chance(0.15)
     }
 
-    /// Sends a large command, and counts a refusal among the faults by the work that was refused.
+    /// Sends a large command. An `OOM` reply is counted in the fault statistics by kind of command.
     pub(super) async fn on_large(&mut self) {
         let [one, other] = [0, 1].map(|_| SimKey::from(format!("k-large{}", self.rng.below(3))));
         let (work, reply) = match self.rng.below(6) {
@@ -129,7 +130,7 @@ impl SimClient {
         received.reply
     }
 
-    /// Sets a value that is fetched in parts, where the run has such values.
+    /// Sets a long value, which is transferred in parts if the run uses low size thresholds.
     async fn set_long(&mut self) -> Reply {
         let key = SimKey::from(format!("s-large{}", self.rng.below(2)));
         let length = self.world.config.text_sizes.message.min(STEP / 4);

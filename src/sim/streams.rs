@@ -1,7 +1,7 @@
-//! Clients of streams: they add entries, read them as consumers of one group, and acknowledge what they got.
+//! The stream workload: clients add entries, read them in one consumer group, and acknowledge them.
 //!
-//! What was added and acknowledged is there once, in the order in which it was added where one coordinator follows the other. The
-//! group gets every entry. Where nothing goes wrong it gets none again that it has acknowledged.
+//! Each successfully added entry must exist exactly once, and in insertion order if writes are serialized. The group must receive
+//! every entry. Without faults, no entry is redelivered after `XACK`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::world::World;
 use crate::base::id::Db;
 use crate::resp::Reply;
 
-/// An entry as a client got it.
+/// The id and value of a stream entry.
 type Entry = (Bytes, Bytes);
 
 impl SimClient {
@@ -91,7 +91,7 @@ fn deliver(entries: &[Entry]) -> Deed {
     Deed::Deliver(entries.iter().map(|(_, value)| value.clone()).collect())
 }
 
-/// Entries of an XREADGROUP or an XAUTOCLAIM: pairs of an id and fields, wherever they stand.
+/// Extracts the entries from an `XREADGROUP` or `XAUTOCLAIM` reply, at any nesting depth.
 fn entries_of(reply: &Reply) -> Vec<Entry> {
     match reply {
         Reply::Array(parts) => match parts.as_slice() {
@@ -109,7 +109,7 @@ fn entries_of(reply: &Reply) -> Vec<Entry> {
     }
 }
 
-/// Has the groups of all streams get what they have not had, or not acknowledged, once everything is calm.
+/// Reads all undelivered and unacknowledged entries of every stream after the faults have ended.
 pub async fn drain(world: &World, history: &Mutex<History>) {
     let keys: Vec<SimKey> = history
         .lock()
@@ -167,7 +167,7 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
     }
 }
 
-/// What must hold of a stream whose entries are `there`, in order. Acknowledged ones stay away where `exact`.
+/// Checks a stream's final entries, `there`, against its history. `exact` forbids redelivery after `XACK`.
 pub fn check_stream(
     ops: &[Op],
     there: &[Bytes],
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_order_or_missed_or_delivered_after_its_acknowledgement_is_found() {
+    fn stream_checker_detects_reordered_missed_and_redelivered_entries() {
         let there = |values: &[&'static str]| {
             values
                 .iter()
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_found_in_what_both_commands_answer() {
+    fn entries_are_extracted_from_xreadgroup_and_xautoclaim_replies() {
         let entry = Reply::array([
             Reply::bulk("1-0"),
             Reply::array([Reply::bulk("f"), Reply::bulk("v")]),

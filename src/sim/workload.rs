@@ -1,17 +1,17 @@
-//! What clients send: families of keys, by the first letter of the key, each with commands and a promise of its own.
+//! The client workloads. A key's first letter selects its commands and the guarantee that is checked.
 //!
-//! | family | commands | promise |
+//! | key prefix | commands | guarantee |
 //! |---|---|---|
 //! | `r` | DYNAMO.GET, PUT, DEL with contexts | siblings are exactly the causally maximal writes |
-//! | `s` | SET and kin, GETSET, MSET, MGET, DEL | what was acknowledged is there or was replaced by a write that saw it |
-//! | `q` | SET, GET, DEL of one client that hops between nodes, some in pipelines | under `strict`: as on one Redis |
+//! | `s` | SET variants, GETSET, MSET, MGET, DEL | an acknowledged value remains unless a write that saw it replaced it |
+//! | `q` | SET, GET, DEL by one client through any node, some pipelined | under `strict`: as on a single Redis server |
 //! | `l` | SET NX, released with a context | under `strict`: one holder at a time |
-//! | `a` | APPEND | no word twice, none lost; under `strict` GET shows all that were acknowledged |
+//! | `a` | APPEND | no token is duplicated or lost; under `strict`, GET shows all acknowledged tokens |
 //! | `c`, `d` | INCR, DECR, INCRBY; INCR and GETDEL | sums are exact |
-//! | `n` | INCR | under `strict`: each number is given once, in order |
-//! | `e` | SET PX, PEXPIRE | nothing is left |
+//! | `n` | INCR | under `strict`: each number is returned once, in order |
+//! | `e` | SET PX, PEXPIRE | every key expires |
 //! | `f` | SET, GET in a database that is flushed | as `s` |
-//! | `m` | SET, RENAME, COPY of one client | a value is where it was put |
+//! | `m` | SET, RENAME, COPY by one client | each value ends up under the expected key |
 //!
 //! Clients move on to new keys after some seconds, since overwriting a key would hide a lost write.
 
@@ -28,20 +28,20 @@ use crate::base::id::{Db, Region};
 use crate::causality::Dot;
 use crate::resp::Reply;
 
-/// How often each family is drawn.
+/// The workload mix: each key prefix is repeated in proportion to its frequency.
 const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
-/// How often in a contended run: two coordinators show only where both write one key at the same moment.
+/// The workload mix of a contended run. Two competing coordinators are detected only if both write the same key at the same time.
 const CONTENDED: &[u8] = b"nnnnal";
 
-/// Keys with this tag lie in one slot, so in one leaf of a Merkle tree, and half of their values are so long that a few of
-/// them are more than one message of a sync brings.
+/// A hash tag that puts keys into one slot, and thus one Merkle tree leaf. Some of their values are so long that a few exceed one
+/// anti-entropy message.
 const CROWDED: &str = "{s}";
 const LONG: usize = 12_000;
 
 /// How often to check which nodes have the write that WAIT waits for.
 const MOMENT: Duration = Duration::from_millis(1);
 
-/// How long keys are new.
+/// The interval after which clients switch to new keys.
 const TIME_MS: u64 = 2_500;
 
 impl SimClient {
@@ -99,8 +99,8 @@ impl SimClient {
         }
     }
 
-    /// A key of these seconds, or of former ones: they are used less and less, so that what went wrong then is not all
-    /// written over.
+    /// Suffixes `key` with the current or an earlier time interval. Older keys are used less and less, so evidence of earlier
+    /// errors is not all overwritten.
     fn of_the_time(&mut self, key: SimKey) -> SimKey {
         let now = self.world.net.now_ms() / TIME_MS;
         let time = if self.rng.chance(0.6) {
@@ -111,7 +111,7 @@ impl SimClient {
         [&key[..], format!("at{time}").as_bytes()].concat().into()
     }
 
-    /// Now and then more replicas than usual are asked for; never fewer are told.
+    /// Picks the next command's quorums: occasionally larger than configured, never smaller.
     fn draw_quorum(&mut self, db: Db) {
         let (owners, read, write) = self.world.config.quorums_of(db);
         let owners = owners as u64;
@@ -123,7 +123,7 @@ impl SimClient {
         self.quorum.strict = Some(self.world.config.is_strict(self.number));
     }
 
-    /// Keys that are read with all siblings and written with contexts.
+    /// Reads a key with all its siblings, or writes it with a causal context.
     async fn on_context_register(&mut self, key: SimKey) {
         let context = self.contexts.get(&key).cloned();
         match (self.rng.below(10), context) {
@@ -178,7 +178,7 @@ impl SimClient {
         }
     }
 
-    /// Keys of plain commands, one or several at once.
+    /// Sends a random single-key or multi-key string command.
     async fn on_plain_register(&mut self, key: SimKey) {
         let mut value = self.value();
         if key.ends_with(CROWDED.as_bytes()) && value.ends_with(b"1") {
@@ -236,11 +236,11 @@ impl SimClient {
         let other: SimKey = format!("s{}", self.world.config.keys).into();
         let also = self.value();
         let began = self.history.lock().moment();
-        // What is named twice is what was said last.
+        // If `MSET` names a key twice, the last value wins.
         let received = self
             .ask(Db(0), &[b"MSET", &key, &also, &other, &also, &key, &value])
             .await;
-        // The dot is that of one of them, and nobody says which.
+        // Discard the returned dot, since it could belong to either key.
         let received = ClientResult {
             wrote: None,
             ..received
@@ -261,7 +261,7 @@ impl SimClient {
         }
     }
 
-    /// A key that nobody else writes, by one command after the other, each at whichever node.
+    /// Sends a random command on a key that only this client writes.
     async fn on_own_register(&mut self, key: SimKey) {
         if !self.world.config.unbatched && self.rng.chance(0.15) {
             return self.set_twice(&key).await;
@@ -293,7 +293,8 @@ impl SimClient {
         }
     }
 
-    /// Only owners count for locks, whatever else a client does. A lock is taken with SET NX and given back with a context, so that only what its holder wrote goes.
+    /// Acquires or releases a lock, always with strict quorums. Acquiring uses `SET NX`; releasing uses a causal context, so that
+    /// only the holder's own token is deleted.
     async fn on_lock(&mut self, key: SimKey) {
         self.quorum.strict = Some(true);
         let Some(token) = self.locks.get(&key).cloned() else {
@@ -310,7 +311,7 @@ impl SimClient {
         let Some((context, values)) = read_context(&seen.reply) else {
             return;
         };
-        // One of which it was not told whether it holds it may still come to hold it.
+        // Keep the token unless it is visible: an acquisition with an unknown outcome may still take effect.
         if values.len() == 1 && values.contains(&token) {
             let began = self.history.lock().moment();
             let received = self.ask(Db(0), &[b"DYNAMO.DEL", &key, &context]).await;
@@ -321,7 +322,7 @@ impl SimClient {
         }
     }
 
-    /// Two keys that nobody else writes, between which a value moves.
+    /// Sets, renames or copies a value between two keys that only this client writes.
     async fn on_moved_register(&mut self) {
         let [one, other] = ["a", "b"].map(|which| SimKey::from(format!("m{}{which}", self.number)));
         let value = self.value();
@@ -362,7 +363,7 @@ impl SimClient {
         self.note(source, began, deed, &received);
     }
 
-    /// Commands on all keys; and WAIT, which must not say that more replicas have a write than do.
+    /// Sends `DBSIZE`, `SCAN` or `WAIT`, and checks that `WAIT` does not overcount the replicas that have a write.
     async fn on_everything(&mut self) {
         match self.rng.below(4) {
             0 => drop(self.ask(Db(0), &[b"DBSIZE"]).await),
@@ -452,7 +453,7 @@ impl SimClient {
         }
     }
 
-    /// Keys whose every value ends.
+    /// Sends a random command on a key that is always written with a TTL.
     async fn write_for_a_while(&mut self, key: SimKey) {
         let value = self.value();
         let ms = (50 + self.rng.below(1_000)).to_string();
@@ -479,7 +480,7 @@ impl SimClient {
         }
     }
 
-    /// Keys of a database that is flushed now and then.
+    /// Sends a random command in the database that is occasionally flushed.
     async fn on_flushed_database(&mut self, key: SimKey) {
         let value = self.value();
         match self.rng.below(6) {
@@ -506,7 +507,7 @@ impl SimClient {
     }
 }
 
-/// A conditional SET that was told that it did nothing has done nothing, in the end; one that was told nothing may have.
+/// Returns the effect of a conditional `SET`. A nil reply means no lasting effect; otherwise the value may have been written.
 fn set_unless_declined(reply: &Reply, value: &Bytes) -> Deed {
     match reply {
         Reply::Nil => Deed::Try(value.clone()),
@@ -521,7 +522,7 @@ fn bulk(reply: &Reply) -> Option<Bytes> {
     }
 }
 
-/// The context of a DYNAMO.GET and the values it names.
+/// Extracts the causal context and the sibling values from a `DYNAMO.GET` reply.
 fn read_context(reply: &Reply) -> Option<(Bytes, BTreeSet<Bytes>)> {
     let field = |map: &Reply, name: &[u8]| match map {
         Reply::Map(pairs) => pairs

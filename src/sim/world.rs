@@ -1,7 +1,6 @@
-//! A cluster in one thread: nodes that start, crash and start again on their disks.
+//! A simulated cluster whose nodes start, crash and restart from their disks.
 //!
-//! It lives inside of a paused, single-threaded tokio runtime that the caller makes, so that time passes only when
-//! nobody has anything to do.
+//! The caller supplies a paused, single-threaded tokio runtime, so time advances only when all tasks are idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,80 +34,79 @@ use crate::storage::{Space, Store, SyncPolicy};
 
 /// A simulated cluster: its machines, network and oracle.
 pub struct World {
-    /// What it was made of.
     pub config: SimConfig,
-    /// Its network.
     pub net: Arc<Net>,
     /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
     machines: Vec<Machine>,
     rng: Mutex<Rng>,
     plant: Option<Plant>,
-    /// What nodes forgot and have not got back.
+    /// Injected data losses that are not yet repaired.
     pub(super) losses: Mutex<Losses>,
-    /// Machines whose nodes were removed while they may still run. `is_removed` cannot tell later: it asks running nodes, and all
-    /// that know may be down.
+    /// Machines whose nodes were removed while possibly still running. `is_removed` is not enough, since all nodes that know of
+    /// the removal may be down.
     pub(super) forsaken: Mutex<BTreeSet<usize>>,
-    /// Faults that happened, by kind.
+    /// The number of injected faults, by kind.
     faults: Mutex<BTreeMap<&'static str, u64>>,
-    /// Faults that happened and those that are not to.
+    /// The faults injected so far, and the faults to omit.
     named: Mutex<(Vec<FaultName>, BTreeSet<FaultName>)>,
     delivery: JoinHandle<()>,
 }
 
-/// How a node ends.
+/// The ways in which a node can be stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
-    /// Its process is asked to end, and stops in order.
+    /// The process shuts down cleanly.
     Stop,
-    /// Its process ends without a word; its disk keeps all that was written.
+    /// The process is killed. The disk keeps all writes.
     Kill,
-    /// Its machine ends; its disk keeps all that was synced.
+    /// The machine loses power. Only synced writes are certain to survive.
     PowerCut,
-    /// It comes back with an empty disk.
+    /// The node restarts with an empty disk.
     Wipe,
-    /// It comes back with an older state of its disk, as a machine that was restored does.
+    /// The node restarts from an older snapshot of its disk.
     RollBack {
-        /// The mark is as old as the rest; else it is the latest.
+        /// Whether the `MARK` file is rolled back together with the rows.
         with_mark: bool,
     },
 }
 
-/// What a machine is to the cluster.
+/// A machine's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MachineRole {
-    /// It has never been used.
+    /// The machine has not joined yet.
     Spare,
-    /// It is a member's, up or down.
+    /// The machine belongs to the cluster, whether up or down.
     Member,
-    /// It was one's, and will not come back.
+    /// The machine has left permanently.
     Gone,
 }
 
-/// What of a node outlives it, and the node, when it is up.
+/// A simulated machine: the state that survives restarts, and its running node, if any.
 struct Machine {
     id: NodeId,
     disk: Arc<SimDisk>,
     clock: Arc<WallClock>,
     running: Mutex<Running>,
     part: Mutex<MachineRole>,
-    /// The members, as it was told when it joined.
+    /// The membership that the node received when it joined.
     received: Mutex<Option<Membership>>,
 }
 
 #[derive(Default)]
 struct Running {
     incarnation: u64,
-    /// The last life in which it took clients.
+    /// The last incarnation that accepted clients.
     served: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
 }
 
 impl World {
-    /// A world in which no node has started.
+    /// Creates a cluster without starting its nodes.
     pub fn new(mut config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
         if plant.is_some_and(|it| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly) {
-            // Other plants do not see into batches, and leases would spare the questions that they spoil.
+            // Disable batching and leases: other planted bugs cannot alter batches, and leases would skip the read requests that
+            // they corrupt.
             (config.unbatched, config.drift) = (true, 0);
         }
         if plant.is_some() {
@@ -149,7 +147,7 @@ impl World {
         })
     }
 
-    /// The owners of a partition's keys in the first database, in their order, as a node that is up knows them; none if no node is.
+    /// Returns a partition's owners in the first database, in order, according to a running node. Empty if no node runs.
     pub fn owners(&self, partition: Partition) -> Vec<usize> {
         self.owners_of(Region {
             db: Db(0),
@@ -157,7 +155,7 @@ impl World {
         })
     }
 
-    /// The owners of a region in their order, as a running node knows them; empty if none runs.
+    /// Returns a region's owners, in order, according to a running node. Empty if no node runs.
     pub fn owners_of(&self, region: Region) -> Vec<usize> {
         let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else {
             return Vec::new();
@@ -170,12 +168,11 @@ impl World {
             .collect()
     }
 
-    /// The bug that is planted.
     pub fn plant(&self) -> Option<Plant> {
         self.plant
     }
 
-    /// What a machine is to the cluster.
+    /// Returns a machine's role in the cluster.
     pub fn part(&self, at: usize) -> MachineRole {
         *self.machines[at].part.lock()
     }
@@ -189,44 +186,42 @@ impl World {
         *self.machines[at].received.lock() = Some(membership);
     }
 
-    /// Machines of members, up or down.
+    /// Returns the indexes of the member machines, whether up or down.
     pub fn members(&self) -> Vec<usize> {
         (0..self.len())
             .filter(|at| self.part(*at) == MachineRole::Member)
             .collect()
     }
 
-    /// How many machines there are, up or down, in use or not.
+    /// Returns the number of machines, including stopped and unused ones.
     pub fn len(&self) -> usize {
         self.machines.len()
     }
 
-    /// Whether there are no machines, which is never the case.
     pub fn is_empty(&self) -> bool {
         self.machines.is_empty()
     }
 
-    /// The id of a node.
     pub fn id(&self, at: usize) -> NodeId {
         self.machines[at].id
     }
 
-    /// A node and its world, if it is up.
+    /// Returns a machine's node and its environment, if the node is running.
     pub fn node(&self, at: usize) -> Option<(Arc<Node>, Arc<SimEnv>)> {
         self.machines[at].running.lock().up.clone()
     }
 
-    /// A random number below `bound`.
+    /// Returns a random number below `bound`.
     pub fn below(&self, bound: u64) -> u64 {
         self.rng.lock().below(bound)
     }
 
-    /// An independent random generator, seeded from the world's.
+    /// Returns an independent random generator, seeded from the simulation's generator.
     pub fn fork(&self) -> Rng {
         self.rng.lock().fork()
     }
 
-    /// Starts a node that is down on what its disk has.
+    /// Starts a stopped node from the contents of its disk.
     pub fn start(&self, at: usize) {
         let machine = &self.machines[at];
         let mut running = machine.running.lock();
@@ -301,7 +296,7 @@ impl World {
         node.start();
     }
 
-    /// How a machine's uptime clock runs.
+    /// Returns the drift settings of a machine's monotonic clock.
     fn pace(&self, at: usize) -> Pace {
         Pace {
             drift: self.config.drift * [-1, 1, 0][at % 3],
@@ -309,7 +304,8 @@ impl World {
         }
     }
 
-    /// A disk that was put back without what its mark promises is refused, as it should be; people then take an empty one.
+    /// Retries with an empty disk, as an operator would, after a node has rightly refused a disk whose rows are older than its
+    /// `MARK` file.
     fn replace_disk(&self, machine: &Machine, why: String) -> Result<Arc<Replica>, String> {
         if !machine.disk.take_notice_of_rollback() {
             return Err(why);
@@ -324,7 +320,7 @@ impl World {
         (0..self.len()).for_each(|at| self.start(at));
     }
 
-    /// Ends a node. Whether it may forget anything is for the caller to ask: [`World::forgets`].
+    /// Stops a node. Before a crash that loses data, the caller must check [`World::forgets`].
     pub fn crash(&self, at: usize, crash: Crash) {
         let machine = &self.machines[at];
         let Some((node, env)) = machine.running.lock().up.take() else {
@@ -364,23 +360,23 @@ impl World {
         }
     }
 
-    /// Notes that a fault of this kind happened.
+    /// Counts an injected fault of this kind.
     pub fn count(&self, kind: &'static str) {
         tracing::trace!("{} ms: {kind}", self.net.now_ms());
         *self.faults.lock().entry(kind).or_default() += 1;
     }
 
-    /// Faults that happened, by kind.
+    /// Returns the number of injected faults, by kind.
     pub fn faults(&self) -> BTreeMap<&'static str, u64> {
         self.faults.lock().clone()
     }
 
-    /// Leaves out these faults.
+    /// Sets the faults that this run omits.
     pub fn leave_out(&self, faults: &BTreeSet<FaultName>) {
         self.named.lock().1 = faults.clone();
     }
 
-    /// Whether a fault is to happen. If so it is remembered.
+    /// Returns whether to inject a fault, and records it if so.
     pub fn admits(&self, fault: FaultName) -> bool {
         let (happened, left_out) = &mut *self.named.lock();
         let admitted = !left_out.contains(&fault);
@@ -390,7 +386,7 @@ impl World {
         admitted
     }
 
-    /// All faults that happened, in their order.
+    /// Returns the injected faults in order.
     pub fn happened(&self) -> Vec<FaultName> {
         self.named.lock().0.clone()
     }
@@ -407,7 +403,7 @@ impl World {
         }
     }
 
-    /// Whether a node has taken clients in its present life.
+    /// Returns whether a node has accepted clients since it last started.
     pub(super) fn has_served(&self, at: usize) -> bool {
         let running = self.machines[at].running.lock();
         running.served == running.incarnation
@@ -418,7 +414,7 @@ impl World {
         running.served = running.incarnation;
     }
 
-    /// Which nodes have a dot, or may have it since they are down, or had it when they left.
+    /// Returns the nodes that have the write `dot`, plus stopped or departed nodes, which may have it.
     pub fn may_have(&self, region: Region, dot: Dot) -> BTreeSet<usize> {
         let may = |at: &usize| {
             self.part(*at) != MachineRole::Spare
@@ -429,7 +425,7 @@ impl World {
         (0..self.len()).filter(may).collect()
     }
 
-    /// Remembers the state of the disk of a node that is up, for a [`Crash::RollBack`].
+    /// Takes a snapshot of a running node's disk for [`Crash::RollBack`].
     pub fn remember_disk(&self, at: usize) {
         if let Some((node, _)) = self.node(at) {
             self.machines[at]
@@ -438,7 +434,7 @@ impl World {
         }
     }
 
-    /// Makes the disk of a node that is up slow, or well again.
+    /// Sets whether a running node's disk is slow.
     pub fn set_slow_disk(&self, at: usize, slow: bool) {
         let Some((_, env)) = self.node(at) else {
             return;
@@ -449,7 +445,7 @@ impl World {
         }
     }
 
-    /// Cuts the way from one node to another, or heals it.
+    /// Cuts the directed link between two nodes, or restores it if `cut` is `None`.
     pub fn set_cut(&self, from: usize, to: usize, cut: Option<Cut>) {
         let (from, to) = (self.id(from), self.id(to));
         match cut {
@@ -458,7 +454,7 @@ impl World {
         }
     }
 
-    /// From now on a disk takes no more writes.
+    /// Makes all writes to a running node's disk fail.
     pub fn break_disk(&self, at: usize) {
         let running = self.machines[at].running.lock();
         if running.up.is_some() {
@@ -467,7 +463,7 @@ impl World {
         }
     }
 
-    /// A disk that took no writes takes them again, and its node opens it anew.
+    /// Repairs a failing disk and restarts its node.
     pub fn repair_disk(&self, at: usize) {
         if self.machines[at].disk.is_broken() {
             self.crash(at, Crash::Kill);
@@ -475,12 +471,12 @@ impl World {
         }
     }
 
-    /// Sets a node's clock so far ahead of the truth.
+    /// Sets a node's wall clock `ahead_ms` ahead of true time.
     pub fn set_clock(&self, at: usize, ahead_ms: i64) {
         self.machines[at].clock.set(ahead_ms);
     }
 
-    /// Sets a node's clock wrong by up to so many milliseconds.
+    /// Gives a node's wall clock a random offset of up to `most_ms`.
     pub fn disturb_clock(&self, at: usize, most_ms: u64) {
         self.machines[at]
             .clock
@@ -488,8 +484,8 @@ impl World {
         self.count("clock jump");
     }
 
-    /// Ends all that goes wrong, and starts the nodes that are down. Clocks go on from when the
-    /// latest of their deadlines is past.
+    /// Ends all faults and starts the stopped nodes. Skewed clocks are all set ahead of the fastest one, so that the expiry times
+    /// it assigned can pass.
     pub fn calm(&self) {
         self.net.set_weather(Weather {
             delay_ms: 3,
@@ -507,7 +503,7 @@ impl World {
         self.start_all();
     }
 
-    /// Waits until every node is ready and knows that of all others; says whether that took no longer than `timeout`.
+    /// Waits until every node sees all members as ready. Returns false after `timeout`.
     pub async fn settled(&self, timeout: Duration) -> bool {
         let step = Duration::from_millis(50);
         for _ in 0..timeout.as_millis() / step.as_millis() {
@@ -522,7 +518,7 @@ impl World {
         false
     }
 
-    /// What keeps nodes from being ready, or from knowing that all are: a line for each.
+    /// Describes, one line per node, why it does not see all members as ready.
     pub fn unready(&self) -> String {
         let why = |at: usize| {
             let Some((node, _)) = self.node(at) else {
@@ -556,12 +552,12 @@ impl World {
         self.members().into_iter().map(why).collect()
     }
 
-    /// What a node that is down would come up with.
+    /// Opens a stopped node's replica as a restart would.
     pub fn open_again(&self, at: usize) -> Result<Arc<Replica>, String> {
         self.open(&self.machines[at], true)
     }
 
-    /// Ends everything.
+    /// Stops all nodes and the network.
     pub fn end(&self) {
         (0..self.len()).for_each(|at| self.crash(at, Crash::Kill));
         self.delivery.abort();
@@ -589,7 +585,7 @@ impl World {
             .map_err(|error| error.to_string())
     }
 
-    /// The members as a node knows them when it starts: from its disk, or else from others; none if it is no member.
+    /// Returns the membership with which a node starts, from its disk or else from other nodes; `None` if it is not a member.
     fn membership(&self, own: usize, incarnation: u64) -> Option<Membership> {
         let stored = |at: usize| {
             let raw = self.machines[at]
@@ -624,7 +620,7 @@ impl World {
         Some(membership)
     }
 
-    /// What a node that is up knows; `own` is the one that asks, which is being started.
+    /// Returns the membership of node `at` if it is running and is not `own`, the node being started.
     fn running_membership(&self, at: usize, own: usize) -> Option<Membership> {
         if at == own {
             None
@@ -633,7 +629,7 @@ impl World {
         }
     }
 
-    /// A machine's node, as it introduces itself.
+    /// Returns the member record that a machine's node announces.
     pub(super) fn member(&self, at: usize, incarnation: u64) -> Member {
         Member {
             id: self.id(at),
@@ -679,7 +675,7 @@ impl World {
     }
 }
 
-/// Gives the founders a first layout in which databases have an N of their own.
+/// Sets an initial layout with per-database replication factors.
 fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
     let members = founders.settled().members().to_vec();
     founders.settle_on(Arc::new(plan(
@@ -691,7 +687,7 @@ fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
     founders
 }
 
-/// What the runtime does when it is told to end. A disk that fails then is found as it is.
+/// Shuts a replica down cleanly, as the runtime does. Disk errors are ignored.
 fn stop_in_order(replica: &Replica) {
     let _ = replica.checkpoint();
     replica.committer().commit_pending();
@@ -707,7 +703,7 @@ fn knows_all_ready(node: &Node) -> bool {
         .all(|standing| standing.live && standing.health == crate::cluster::Health::WELL)
 }
 
-/// An offset of a clock, in milliseconds: up to `most` in either direction.
+/// Returns a random clock offset of up to `most` milliseconds in either direction.
 fn skew(rng: &mut Rng, most: u64) -> i64 {
     rng.below(2 * most + 1) as i64 - most as i64
 }

@@ -1,8 +1,7 @@
-//! Clients of sorted sets: some count with scores, others pop from a priority queue.
+//! The sorted set workloads: scores used as counters, and a priority queue.
 //!
-//! Increments add up, member by member. What was queued and acknowledged is there unless a client
-//! took or removed it; where nothing goes wrong no member is popped twice. And members are found
-//! where their scores say.
+//! Each member's score must equal the sum of its increments. An acknowledged member must remain until it is popped or removed,
+//! and without faults no member is popped twice. The score index must match the scores.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +23,7 @@ impl SimClient {
     pub(super) async fn on_scores(&mut self, number: u64) {
         let member = FIELDS[self.rng.below(FIELDS.len() as u64) as usize];
         let key: SimKey = format!("z{number}").into();
-        // Each member is a history of its own.
+        // Each member has its own history.
         let name: SimKey = [&key[..], b".", member].concat().into();
         match self.rng.below(6) {
             0 => drop(self.ask(Db(0), &[b"ZSCORE", &key, member]).await),
@@ -69,7 +68,7 @@ impl SimClient {
     }
 }
 
-/// What a pop took: one member or none. Without a proper reply it may have taken any.
+/// Returns the effect of a pop. Without a valid reply, any member may have been removed.
 fn taken(reply: &Reply) -> Deed {
     match reply {
         Reply::Array(parts) => match parts.first() {
@@ -80,7 +79,7 @@ fn taken(reply: &Reply) -> Deed {
     }
 }
 
-/// What must hold of a member's score. `key` is that of its history.
+/// Checks a member's final score. `key` has the form `<sorted set>.<member>`.
 pub fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let (zset, member) = key.split_at(key.len().saturating_sub(2));
     let there = elements(world, zset, Kind::Zset)?;
@@ -94,7 +93,7 @@ pub fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String
     check_order(world, zset, &there)
 }
 
-/// What must hold of a queue.
+/// Checks the final state of a priority queue against its history.
 pub fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let there = elements(world, key, Kind::Zset)?;
     check_set(ops, &there.iter().map(member_of).collect())?;
@@ -113,7 +112,7 @@ pub fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String
     }
 }
 
-/// The index has every member once, where its score says.
+/// Checks that the score index lists every member exactly once, under its current score.
 fn check_order(world: &World, key: &[u8], members: &[Element]) -> Result<(), String> {
     let mut wanted: Vec<Bytes> = members
         .iter()

@@ -1,13 +1,13 @@
 //! Setting a damaged store aside, so that an empty one takes its place in the same directory.
 //!
 //! ```text
-//! NODE                 a copy of the node's own rows (id, members, users): one frame, as in a segment
-//! damaged.new/WHY      the order to set the store aside when it is opened next
-//! damaged/store-N/     its files, until the new store is refilled
+//! NODE                 a copy of the node's metadata (id, members, users), as one WAL frame
+//! damaged.new/WHY      the request to set the store aside when it is next opened
+//! damaged/store-N/     the damaged store's files, kept until the new store is refilled
 //! ```
 //!
-//! The whole store goes, because rows and clocks must go together: a clock without its rows would delete them on all nodes.
-//! The order is durable before the first file moves, so the next opening finishes a move that a crash interrupted.
+//! The whole store is replaced because rows and clocks must stay together: a clock without its rows would delete those rows on
+//! all nodes. The request is durable before the first file moves, so the next open completes a move that a crash interrupted.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -23,18 +23,18 @@ pub(super) const NODE: &str = "NODE";
 const NODE_NEW: &str = "NODE.new";
 const ORDER: &str = "damaged.new";
 const WHY: &str = "WHY";
-/// The directory of stores that are set aside.
+/// The directory that holds damaged stores after they are replaced.
 pub const ASIDE: &str = "damaged";
 const PREFIX: &str = "store-";
 
-/// Replaces the copy of the node's own rows.
+/// Replaces the `NODE` file, a spare copy of the node's metadata rows.
 pub fn write_node_rows(dir: &Path, rows: &[Change]) -> io::Result<()> {
     let mut frame = BytesMut::new();
     segment::put_frame(&mut frame, 0, 0, 0, rows);
     replace_file(dir, NODE_NEW, NODE, &frame)
 }
 
-/// The copy of the node's own rows, if there is one that can be read.
+/// Reads the spare copy of the node's metadata rows; `None` if it is missing or unreadable.
 pub fn read_node_rows(dir: &Path) -> Option<Batch> {
     let raw = Bytes::from(fs::read(dir.join(NODE)).ok()?);
     let mut rows = Batch::new();
@@ -46,7 +46,7 @@ pub fn read_node_rows(dir: &Path) -> Option<Batch> {
     Some(rows)
 }
 
-/// Has the store set aside when it is opened next.
+/// Durably requests that the store be moved to `damaged/` when it is next opened.
 pub fn order(dir: &Path, why: &str) -> io::Result<()> {
     let order = dir.join(ORDER);
     fs::create_dir_all(&order)?;
@@ -54,12 +54,12 @@ pub fn order(dir: &Path, why: &str) -> io::Result<()> {
     replace_file(&order, "WHY.new", WHY, format!("{why}\n").as_bytes())
 }
 
-/// Whether the store will be set aside when it is opened next.
+/// Returns whether the store will be moved to `damaged/` when it is next opened.
 pub fn is_ordered(dir: &Path) -> bool {
     dir.join(ORDER).join(WHY).is_file()
 }
 
-/// Carries out the order. The caller holds the directory's lock.
+/// Moves the store's files to `damaged/`. The caller holds the directory lock.
 pub(super) fn move_store(dir: &Path) -> io::Result<()> {
     let (order, aside) = (dir.join(ORDER), dir.join(ASIDE));
     for name in STORE_FILES {
@@ -75,12 +75,12 @@ pub(super) fn move_store(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Whether a store is set aside.
+/// Returns whether `damaged/` holds a store.
 pub fn exists(dir: &Path) -> io::Result<bool> {
     Ok(!stores(dir)?.is_empty())
 }
 
-/// Deletes the data of the stores that are set aside. They still [exist](exists).
+/// Frees disk space by deleting the data of the stores in `damaged/`. [`exists`] still returns true afterwards.
 pub fn free_room(dir: &Path) -> io::Result<()> {
     for number in stores(dir)? {
         let paths = STORE_FILES.map(|name| path_of(dir, number).join(name));
@@ -90,12 +90,12 @@ pub fn free_room(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes the stores that are set aside.
+/// Deletes the stores in `damaged/`.
 pub fn remove(dir: &Path) -> io::Result<()> {
     for number in stores(dir)? {
         fs::remove_dir_all(path_of(dir, number))?;
     }
-    // It stays if somebody keeps other files in it.
+    // The directory remains if it contains other files.
     let _ = fs::remove_dir(dir.join(ASIDE));
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Backups at rest: the format of their files, the locations that hold them, and the catalog of what is there.
+//! Backup storage: the file format, the locations that hold backups, and their catalog.
 //!
-//! Everything here blocks, on a disk or on the network.
+//! All operations block on disk or network I/O.
 
 mod bucket;
 pub mod catalog;
@@ -19,24 +19,24 @@ pub use self::file::{
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.
 pub trait Location: Display + Send + Sync {
-    /// The names of all backups.
+    /// Lists the names of all backups.
     fn backups(&self) -> io::Result<Vec<String>>;
 
-    /// The names of a backup's files; empty if there is no such backup.
+    /// Lists a backup's files; empty if there is no such backup.
     fn files(&self, backup: &str) -> io::Result<Vec<String>>;
 
-    /// Reads a file from its beginning.
+    /// Opens a file for reading.
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>>;
 
-    /// Begins a file. An existing one stays until the new one is committed.
+    /// Creates a file. An existing file of that name remains until the new one is committed.
     fn create(&self, backup: &str, file: &str) -> io::Result<Box<dyn Upload>>;
 
-    /// Removes a file, if it exists. A backup ends with its last file.
+    /// Removes a file, if it exists. Removing a backup's last file removes the backup.
     fn remove(&self, backup: &str, file: &str) -> io::Result<()>;
 }
 
 /// A file that is being written. Dropping it without a commit discards what was written.
 pub trait Upload: Write + Send {
-    /// Makes the file durable and gives it its name.
+    /// Makes the file durable and visible under its final name.
     fn commit(self: Box<Self>) -> io::Result<()>;
 }

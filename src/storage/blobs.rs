@@ -1,13 +1,12 @@
-//! Blobs: bytes too many for a row, each in a file of its own that is written once and then only read.
+//! Blobs: values too large for a row, each stored in its own immutable file.
 //!
 //! ```text
 //! blobs/<id in hex>    blocks of 4,096 bytes, the last one shorter; each followed by its xxh3 (8 bytes)
 //! ```
 //!
-//! Through the write-ahead log and the tables such bytes would be written at least twice, hold up all other writes
-//! meanwhile, and stay on disk long after their deletion. A checksum is keyed with the blob's id and the block's number, so
-//! a block in the wrong place does not check. A blob is synced before a row may name it. Which blobs are in use is for the
-//! caller to know.
+//! In the WAL and the tables, such values would be written at least twice, delay other writes, and occupy disk space long after
+//! deletion. Each checksum is seeded with the blob id and block number, so misplaced blocks are detected. A blob is synced before
+//! any row refers to it. The caller tracks which blobs are in use.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -27,22 +26,21 @@ use super::{Damage, DamagedPart, StoreError};
 
 const BLOCK: usize = 4096;
 const SUM: usize = 8;
-/// Bytes that are written between two syncs. One sync of everything would hold up the
-/// file system's journal, and the write-ahead log with it.
+/// Bytes written between syncs. A single large sync would stall the file system's journal, and thus the WAL.
 const SYNCED_EVERY: u64 = 8 << 20;
 
 /// The blobs of a store. All methods may block on a disk, and a failure concerns that blob alone.
 pub trait Blobs: Send + Sync {
-    /// Begins a blob of `len` bytes under an id that was never used.
+    /// Creates a blob of `len` bytes. `id` must never have been used.
     fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError>;
 
-    /// Some bytes of a finished blob. It is an error if it does not have them all.
+    /// Reads a range of a finished blob. Fails if the range extends past its end.
     fn read(&self, id: u64, range: Range<usize>) -> Result<Bytes, StoreError>;
 
-    /// Deletes a blob, finished or not, if it is there.
+    /// Deletes a blob, finished or not, if it exists.
     fn remove(&self, id: u64) -> Result<(), StoreError>;
 
-    /// The ids of all blobs.
+    /// Lists the ids of all blobs.
     fn list(&self) -> Result<Vec<u64>, StoreError>;
 }
 
@@ -51,7 +49,7 @@ pub trait BlobWriter: Send {
     /// Appends bytes.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError>;
 
-    /// Makes the blob survive the machine.
+    /// Completes the blob and syncs it to disk.
     fn finish(self: Box<Self>) -> Result<(), StoreError>;
 }
 
@@ -75,7 +73,7 @@ struct FileWriter {
 }
 
 impl BlobFiles {
-    /// Takes up the blobs in `dir`, which exists.
+    /// Opens the existing blob directory `dir`.
     pub fn open(dir: PathBuf, damage: Arc<Damage>) -> io::Result<BlobFiles> {
         let mut bytes = 0;
         for entry in fs::read_dir(&dir)? {
@@ -85,7 +83,7 @@ impl BlobFiles {
         Ok(BlobFiles { dir, bytes, damage })
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of the blob files.
     pub fn disk_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -94,7 +92,7 @@ impl BlobFiles {
         self.dir.join(format!("{id:016x}"))
     }
 
-    /// The blocks that `range` lies in, with their checksums.
+    /// Reads the blocks that overlap `range`, with their checksums.
     fn read_blocks(&self, id: u64, range: &Range<usize>) -> io::Result<Vec<u8>> {
         let file = File::open(self.path(id))?;
         let (first, end) = (range.start / BLOCK, range.end.div_ceil(BLOCK));
@@ -114,7 +112,7 @@ impl BlobFiles {
 
 impl Blobs for BlobFiles {
     fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError> {
-        // A full disk would end the write-ahead log, and all other writes with it.
+        // Keep some space free: a full disk would fail the WAL and stop all writes.
         if let Ok(DiskCapacity { free, size }) = DiskCapacity::at(&self.dir)
             && free.saturating_sub(len as u64) < (size / 20).min(1 << 30)
         {
@@ -273,7 +271,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn any_range_of_a_blob_is_what_was_written(
+        fn reading_any_blob_range_returns_the_written_bytes(
             pieces in prop::collection::vec(prop_oneof![0..9usize, Just(BLOCK), 0..3 * BLOCK], 1..6),
             ends: [prop::sample::Index; 2],
         ) {
@@ -288,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_spoils_its_block_and_no_other() {
+    fn flipped_bit_fails_only_reads_of_its_block() {
         let dir = tempfile::tempdir().unwrap();
         let (blobs, all) = written(&dir, &[3 * BLOCK]);
         let mut raw = fs::read(blobs.path(7)).unwrap();

@@ -1,14 +1,15 @@
-//! How much room a disk has, and how much of it a store takes at once.
+//! Free disk space, and the file sizes derived from it.
 //!
-//! Flushing a segment, merging tables and moving rows all write first and delete afterwards. What they need meanwhile
-//! follows from the size of segments and tables; so these become smaller as room does.
+//! Flushes and compactions write new files before deleting old ones. The temporary space that they need depends on the size of
+//! segments and tables, so these sizes shrink with the free space.
 
 use std::io;
 use std::path::Path;
 
-/// Segments and tables where there is much room. Smaller ones are more files, larger ones more memory and more room.
+/// The maximum size of a WAL segment or table. Smaller sizes mean more files; larger ones need more memory and temporary disk
+/// space.
 const LARGEST: u64 = 64 << 20;
-/// Below this, a file costs more than what is in it.
+/// The minimum size of a WAL segment or table, below which per-file overhead dominates.
 const SMALLEST: u64 = 256 << 10;
 
 /// The size and free space of a disk.
@@ -40,12 +41,12 @@ impl DiskCapacity {
         })
     }
 
-    /// Whether a disk is so full that room is worth more than time.
+    /// Returns whether the disk is so full that reclaiming space takes priority over speed.
     pub fn is_short(&self) -> bool {
         self.free < self.size / 4
     }
 
-    /// How large a new segment of the write-ahead log, or a new table, should be at most.
+    /// Returns the target size of a new WAL segment or table.
     pub fn part(&self) -> u64 {
         (self.free / 128).clamp(SMALLEST, LARGEST)
     }
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_not_there_yet_has_the_room_of_the_one_that_it_will_lie_in() {
+    fn missing_directory_reports_the_disk_size_of_its_nearest_ancestor() {
         let dir = tempfile::tempdir().unwrap();
         let here = DiskCapacity::at(dir.path()).unwrap();
         let below = DiskCapacity::at(&dir.path().join("a/b")).unwrap();
@@ -68,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_store_become_smaller_with_the_room_that_is_left() {
+    fn segment_and_table_sizes_shrink_with_free_disk_space() {
         let part = |free| {
             DiskCapacity {
                 free,

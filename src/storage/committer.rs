@@ -1,36 +1,31 @@
-//! Group commit: many callers, one batch.
+//! Group commit: combines the writes of many callers into one batch.
 //!
 //! ```text
-//! submit ──┐                                   ┌─ wakes whose ticket is done
+//! submit ──┐                                   ┌─ wakes the waiters of committed tickets
 //! submit ──┼─ queue ── commit_pending ── Store::write
 //! submit ──┘            (one at a time)        └─ committed, synced
 //! ```
 //!
-//! Callers hand in changes and get a ticket; a leader takes all that is queued, writes it as one
-//! batch and publishes how far it came. While it writes, the next batch gathers, so batches grow
-//! with load by themselves. Order of submission is order of commit, and a submission is never
-//! split: that is what makes a caller's order (rows before the cursor that claims them) hold on
-//! disk.
+//! Callers submit changes and receive a ticket. A leader writes the whole queue as one batch and publishes the last committed
+//! ticket. The next batch accumulates meanwhile, so batches grow with load. Submissions commit in order and are never split, so a
+//! caller's ordering (such as rows before the cursor that covers them) holds on disk.
 //!
-//! The leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the
-//! first waiter that finds no commit in progress. Waiters first yield to runnable tasks, which may
-//! submit as well. Then one commits for all, and again for those that arrived meanwhile. That
-//! spares a hop to another thread and back. The thread still commits batches that may take long (a
-//! sync in every batch, no room in the store, a megabyte), and submissions that had no waiter for a
-//! tick.
+//! The leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the first waiter that finds no commit
+//! in progress, which avoids two thread switches. A waiter first yields so that runnable tasks can submit too, then commits the
+//! queue, and repeats for submissions that arrived meanwhile. The thread still commits slow batches (those that sync, wait for
+//! the store or exceed 1 MiB) and submissions that have had no waiter for a tick.
 //!
-//! A batch of very many rows or bytes is [staged](Store::stage) by its caller, who then commits it:
-//! [`Committer::commit_large`].
+//! A very large batch is [staged](Store::stage) and committed on its caller's thread: see [`Committer::commit_large`].
 //!
-//! A failed write is final: what was in that batch is unknown, everything later fails at once, and only reopening the
-//! store (and a new committer) ends it. Deliberately absent: retrying, and any opinion on what the changes mean.
+//! A failed write is never retried. The outcome of its batch is unknown, and all later commits fail until the store is reopened
+//! with a new committer. The committer does not interpret the changes.
 //!
-//! No time is read and no thread made here: [`Committer::run`] and [`Committer::run_sync`] are bodies for threads that
-//! the caller lends; a simulator calls [`Committer::commit_pending`] and [`Committer::sync`] from tasks instead, and lets
-//! nobody lead.
+//! This module reads no clock and spawns no threads. The caller runs [`Committer::run`] and [`Committer::run_sync`] on its own
+//! threads. The simulator calls [`Committer::commit_pending`] and [`Committer::sync`] from tasks instead, and does not let
+//! waiters lead.
 //!
-//! Handing all commits above 32 KB to the thread does not pay: pipelined SETs gain 20 %, pushes lose, and the tail
-//! latency of both grows.
+//! Handing all commits above 32 KB to the thread is not worthwhile: pipelined SETs gain 20%, but list pushes slow down and the
+//! tail latency of both grows.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -46,47 +41,46 @@ use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
 use crate::base::invariant::{self, enforce};
 use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 
-/// Bytes that may be queued before [`Committer::over_limit`] says so. Twice what a sick disk of 30 MB/s does in a second.
+/// The queue size above which [`Committer::over_limit`] is true: about two seconds of writes on a degraded 30 MB/s disk.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 
-/// Ticks without a submission after which the thread in [`Committer::run`] sleeps until it is rung for.
+/// The number of idle ticks after which the thread in [`Committer::run`] stops polling and sleeps until notified.
 const IDLE_TICKS: u32 = 40;
 
-/// Batches that a waiter commits for others before the thread takes over.
+/// The maximum number of batches that a waiter commits before handing over to the commit thread.
 const LED_BATCHES: u32 = 3;
 
-/// Notes that a checkpoint drops in one go. A busy minute leaves a million: in one batch they would
-/// hold up all writers for as long as it takes to write them.
+/// The maximum number of clock log records that a checkpoint deletes per batch. A busy minute produces a million, and deleting
+/// them in one batch would stall all writers.
 const DROPPED_AT_ONCE: u64 = 1000;
 
-/// Bytes that a waiter commits at most: copying, checking and writing more would hold up the
-/// connections that its thread serves.
+/// The largest batch that a waiter commits itself. A larger one would stall the other connections on its thread.
 const LED_BYTES: usize = 1024 * 1024;
 
-/// When what was committed is made to survive the machine: Redis' `appendfsync`.
+/// When committed writes are synced to disk, like Redis' `appendfsync`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum SyncPolicy {
-    /// Before any waiter of the batch is woken.
+    /// Sync each batch before waking its waiters.
     Always = 0,
-    /// About once a second, off the way of commits.
+    /// Sync about once a second, in the background.
     EverySec = 1,
-    /// When the kernel likes.
+    /// Leave syncing to the kernel.
     No = 2,
 }
 
-/// The place of a submission in the order of commits.
+/// A submission's sequence number in commit order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ticket(pub u64);
 
-/// What a committer has done since it was made, for metrics.
+/// Cumulative commit counters, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Totals {
     /// Batches written.
     pub batches: u64,
-    /// Changes written, after those replaced within their batch were left out.
+    /// Changes written, excluding those overwritten within the same batch.
     pub changes: u64,
-    /// Syncs, those within a write included.
+    /// Syncs, including those that were part of a write.
     pub syncs: u64,
 }
 
@@ -99,16 +93,16 @@ struct Inner {
     queue: Mutex<Queue>,
     /// The queue's last ticket, for readers that must not take its lock.
     last: AtomicU64,
-    /// Rung for the thread in `run` when it sleeps.
+    /// Wakes the thread in `run`.
     bell: Condvar,
-    /// Rung for the thread in `run_sync` when it is to end.
+    /// Wakes the thread in `run_sync` at shutdown.
     sync_bell: Condvar,
-    /// Held while a batch is written, so that batches follow one another.
+    /// Serializes batch writes.
     writing: Mutex<()>,
     committed: Waiters,
     synced: Waiters,
     policy: AtomicU8,
-    /// Whether waiters lead commits: see the module.
+    /// Whether waiters may commit batches themselves.
     leads: AtomicBool,
     pending_bytes: AtomicUsize,
     limit_bytes: AtomicUsize,
@@ -117,27 +111,27 @@ struct Inner {
     totals: [AtomicU64; 3],
 }
 
-/// What was submitted and not taken yet.
+/// The submissions that wait for the next batch.
 #[derive(Default)]
 struct Queue {
     changes: Batch,
     notes: BytesMut,
     last: u64,
-    /// The last submission that was taken to be written.
+    /// The ticket of the last submission that was dequeued for writing.
     taken: u64,
     bytes: usize,
-    /// The number that the queued notes will have.
+    /// The batch number under which the queued clock updates (notes) will be logged.
     next_batch: u64,
-    /// The first batch whose notes are kept once the queue is written.
+    /// The oldest batch that remains in the clock log once the queue is written.
     first_batch: u64,
     sleeping: bool,
-    /// The thread in `run` is to commit what is queued without waiting for a leader.
+    /// The thread in `run` must commit the queue instead of leaving it to a waiter.
     urgent: bool,
     stopping: bool,
     waker: Option<Waker>,
 }
 
-/// A queue's content, on its way to the store.
+/// A dequeued batch that is about to be written.
 struct Taken {
     changes: Batch,
     last: u64,
@@ -146,7 +140,7 @@ struct Taken {
 }
 
 impl Committer {
-    /// A committer for `store`, going on where the log of notes in it ends.
+    /// Creates a committer. Batch numbers continue from the end of the clock log in `store`.
     pub fn new(store: Arc<dyn Store>, policy: SyncPolicy) -> Result<Self, StoreError> {
         let (first_batch, next_batch) = notes::bounds(&*store)?;
         Ok(Committer(Arc::new(Inner {
@@ -172,10 +166,10 @@ impl Committer {
         })))
     }
 
-    /// Takes changes and a note for the next batch, all of them or, with an error, none. Never blocks on the store: cheap
-    /// enough to be called under a partition's lock, which is how callers fix their order.
+    /// Atomically queues changes and a note (a clock update) for the next batch. Never blocks on the store, so callers can order
+    /// their submissions by calling it under a partition lock.
     ///
-    /// Errors: a key or value that no store can hold, or the failure that ended all commits.
+    /// Fails if a key or value exceeds the store's limits, or if an earlier commit has failed.
     pub fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -187,11 +181,11 @@ impl Committer {
         })
     }
 
-    /// Like [`submit`](Self::submit), for a batch that would hold up other writers. Blocks while it is staged, and until it
-    /// is committed behind all that was submitted before. A failure of that commit shows in waiting for the ticket.
+    /// Like [`submit`](Self::submit), for a batch large enough to stall other writers. Blocks until the batch is staged and
+    /// committed after all earlier submissions. A commit error is returned when the caller waits for the ticket.
     pub fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
         keep_last(&mut batch);
-        // A memtable takes many rows faster in their order.
+        // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
         let staged = self.0.store.stage(batch)?;
         let one_at_a_time = self.0.writing.lock();
@@ -209,14 +203,14 @@ impl Committer {
         }
         self.0.commit(own, Some(staged));
         drop(one_at_a_time);
-        // Waiters that found the lock held have left their submissions to us.
+        // Wake the commit thread for the submissions whose waiters found the write lock held.
         self.0.ring();
         Ok(ticket)
     }
 
-    /// Submits what makes the notes of all batches before `before` superfluous (whole clocks), and drops those notes in
-    /// the same batch, as many as others can wait for; says whether there are more, for another call after the next
-    /// commit. `before` is what [`current_batch`](Self::current_batch) said *before* the clocks were read.
+    /// Submits complete clocks, and deletes in the same batch a bounded number of the clock log records before batch `before`.
+    /// Returns true with the ticket if more remain; call again after the next commit. `before` must be obtained from
+    /// [`current_batch`](Self::current_batch) *before* the clocks are read.
     pub fn checkpoint(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -237,34 +231,34 @@ impl Committer {
         Ok((ticket, more))
     }
 
-    /// The number of the batch that a note submitted now goes to, at the earliest. Notes submitted before this call are
-    /// in that batch or an earlier one.
+    /// Returns the number of the next clock log record. Earlier submissions have at most this number, and later ones at least
+    /// this number.
     pub fn current_batch(&self) -> u64 {
         self.0.queue.lock().next_batch
     }
 
-    /// Everything up to this ticket is in the store.
+    /// Returns the last ticket written to the store.
     pub fn committed(&self) -> Ticket {
         Ticket(self.0.committed.reached())
     }
 
-    /// Everything up to this ticket survives the machine.
+    /// Returns the last ticket synced to disk.
     pub fn synced(&self) -> Ticket {
         Ticket(self.0.synced.reached())
     }
 
-    /// The ticket of the last submission.
+    /// Returns the ticket of the last submission.
     pub fn last(&self) -> Ticket {
         Ticket(self.0.last.load(Ordering::SeqCst))
     }
 
-    /// Waits until `ticket` is committed. An error means that it may or may not be there after reopening. May be dropped
-    /// at any time; needs no particular runtime.
+    /// Waits until `ticket` is committed. After an error, the write may or may not exist when the store is reopened. Cancel-safe
+    /// and independent of the async runtime.
     pub async fn wait(&self, ticket: Ticket) -> Result<(), StoreError> {
         self.wait_for(&self.0.committed, ticket).await
     }
 
-    /// [`wait`](Self::wait) for a caller that polls several things itself.
+    /// The polling form of [`wait`](Self::wait).
     pub fn poll_committed(
         &self,
         ticket: Ticket,
@@ -274,14 +268,12 @@ impl Committer {
         self.poll_reached(&self.0.committed, ticket, wait, context)
     }
 
-    /// Waits until `ticket` survives the machine. Under [`SyncPolicy::No`] that is at the next call
-    /// of [`sync`](Self::sync).
+    /// Waits until `ticket` is synced to disk. Under [`SyncPolicy::No`] this requires a call to [`sync`](Self::sync).
     pub async fn wait_synced(&self, ticket: Ticket) -> Result<(), StoreError> {
         self.wait_for(&self.0.synced, ticket).await
     }
 
-    /// Waits until something is queued: for a task that calls [`commit_pending`](Self::commit_pending) in a loop. Only
-    /// one such task.
+    /// Waits until the queue is not empty. Only one task may wait: the task that calls [`commit_pending`](Self::commit_pending).
     pub async fn pending(&self) {
         poll_fn(|context| {
             let mut queue = self.0.queue.lock();
@@ -294,20 +286,19 @@ impl Committer {
         .await
     }
 
-    /// Writes all that is queued as one batch and wakes its waiters. Returns how many changes were
-    /// taken.
+    /// Writes the queue as one batch and wakes its waiters. Returns the number of dequeued changes.
     pub fn commit_pending(&self) -> usize {
         let one_at_a_time = self.0.writing.lock();
         self.0.commit_queued(&one_at_a_time)
     }
 
-    /// Makes all that is committed survive the machine.
+    /// Syncs all committed writes to disk.
     pub fn sync(&self) -> Result<(), StoreError> {
         self.0.sync()
     }
 
-    /// Commits until [`stop`](Self::stop), then drains the queue, syncs and returns; returns early after a failure.
-    /// For a thread of its own: the store may block or sleep in it.
+    /// Commits batches until [`stop`](Self::stop), then drains the queue and syncs. Returns early after a failure. Needs a
+    /// dedicated thread, since the store may block.
     pub fn run(&self) {
         while self.0.sleep_until_pending() {
             self.commit_pending();
@@ -321,8 +312,8 @@ impl Committer {
         let _ = self.sync();
     }
 
-    /// Syncs about once a second under [`SyncPolicy::EverySec`], tends the store as often under any policy, and
-    /// returns after [`stop`](Self::stop) or a failure. For a second thread, since a sync takes its time and commits go on meanwhile.
+    /// Once a second, checks the store's health and, under [`SyncPolicy::EverySec`], syncs it. Returns after [`stop`](Self::stop)
+    /// or a failure. Needs its own thread, so that commits continue during a sync.
     pub fn run_sync(&self) {
         while self.0.sleep_an_interval() && self.failed().is_none() {
             if self.policy() == SyncPolicy::EverySec {
@@ -342,7 +333,7 @@ impl Committer {
         self.0.sync_bell.notify_all();
     }
 
-    /// The failure that ended all commits.
+    /// Returns the error that stopped the committer, if any.
     pub fn failed(&self) -> Option<StoreError> {
         self.0.failure.get().cloned()
     }
@@ -352,14 +343,13 @@ impl Committer {
         self.0.failure.get().is_some()
     }
 
-    /// Ends all commits from outside, as if a write had failed: for a caller that sees a write
-    /// hang.
+    /// Stops all commits as if a write had failed. Used when the caller detects a hung write.
     pub fn halt(&self, why: &str) {
         self.0.fail(StoreError::Failed(why.into()));
     }
 
-    /// The number that the next batch with notes would have had when the last commit was done: a store that is opened
-    /// again and begins below it ([`current_batch`](Self::current_batch)) has lost something that was committed.
+    /// Returns the next clock log batch number as of the last commit. If [`current_batch`](Self::current_batch) is lower after
+    /// reopening, the store has lost committed data.
     pub fn committed_batch(&self) -> u64 {
         self.0.committed_batch.load(Ordering::Acquire)
     }
@@ -369,7 +359,7 @@ impl Committer {
         self.0.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether so much is queued that callers should refuse new work. Nothing is refused here.
+    /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.
     pub fn over_limit(&self) -> bool {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }
@@ -384,7 +374,6 @@ impl Committer {
         self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
-    /// The policy in force.
     pub fn policy(&self) -> SyncPolicy {
         self.0.policy()
     }
@@ -392,16 +381,15 @@ impl Committer {
     /// Changes the policy from the next batch on.
     pub fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
-        // It may have to commit now what it left to others.
+        // Under the new policy, the commit thread may have to commit submissions that it had left to waiters.
         self.0.ring();
     }
 
-    /// Lets waiters commit: see the module. Needs the thread in [`run`](Self::run) all the same.
+    /// Lets waiters commit batches themselves. The thread in [`run`](Self::run) is still required.
     pub fn let_waiters_lead(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
 
-    /// What was done so far.
     pub fn totals(&self) -> Totals {
         let [batches, changes, syncs] = self.0.totals.each_ref().map(|n| n.load(Ordering::Relaxed));
         Totals {
@@ -422,7 +410,7 @@ impl Committer {
         let (ticket, added, waker) = queue.add(fill)?;
         self.0.last.fetch_max(ticket.0, Ordering::SeqCst);
         self.0.pending_bytes.fetch_add(added, Ordering::Relaxed);
-        // Only a sleeper is rung for: a busy committer looks at the queue before it sleeps.
+        // Notify the commit thread only if it sleeps: a busy thread checks the queue before sleeping.
         if std::mem::take(&mut queue.sleeping) {
             self.0.bell.notify_one();
         }
@@ -465,7 +453,7 @@ impl Committer {
             }
             waiting.registered = Some(context.waker().clone());
         }
-        // After registering: a failure is set before the waiters are woken.
+        // Check after registering the waker, so that a concurrent failure is not missed.
         match self.failed() {
             Some(error) => Poll::Ready(Err(error)),
             None => Poll::Pending,
@@ -476,7 +464,8 @@ impl Committer {
 /// The progress of one waiter.
 #[derive(Default)]
 pub struct CommitWait {
-    /// Tasks that are ready to run submit what they have: of 50 connections four or five then share a commit.
+    /// Whether the waiter has yielded, so that other runnable tasks can submit. With 50 connections, four or five then share a
+    /// commit.
     let_others_go_first: bool,
     registered: Option<Waker>,
 }
@@ -490,13 +479,13 @@ impl Inner {
         }
     }
 
-    /// Whether a commit may be done by its waiter: where it is one write into a file, and no sync.
+    /// Returns whether waiters may commit batches themselves, which requires that a commit does not sync.
     fn waiters_lead(&self) -> bool {
         self.leads.load(Ordering::Relaxed) && self.policy() != SyncPolicy::Always
     }
 
-    /// Commits all that is queued, unless another leader is doing so: then that one will see what
-    /// is queued now.
+    /// Commits the queue on the calling thread. Does nothing if another leader is committing, since that leader rechecks the
+    /// queue.
     fn lead_group_commit(&self) {
         for _ in 0..LED_BATCHES {
             if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
@@ -507,8 +496,7 @@ impl Inner {
             };
             self.commit_queued(&one_at_a_time);
             drop(one_at_a_time);
-            // Checked after unlocking: a waiter that found the lock held has left its submission to
-            // us.
+            // Recheck after unlocking: a waiter that found the lock held relies on this leader to commit its submission.
             if self.queue.lock().is_empty() {
                 return;
             }
@@ -516,7 +504,7 @@ impl Inner {
         self.ring();
     }
 
-    /// Lets the thread in `run` commit what is queued.
+    /// Wakes the thread in `run` to commit the queue.
     fn ring(&self) {
         self.queue.lock().urgent = true;
         self.bell.notify_one();
@@ -603,7 +591,7 @@ impl Inner {
         self.synced.wake_all();
     }
 
-    /// False once stopping and nothing is left.
+    /// Sleeps until the commit thread has work. Returns false once the committer is stopping and the queue is empty.
     fn sleep_until_pending(&self) -> bool {
         let mut queue = self.queue.lock();
         let mut seen = queue.last;
@@ -623,13 +611,13 @@ impl Inner {
         !queue.is_empty()
     }
 
-    /// Whether no waiter will commit what is queued, or has done so in a tick: the last one was
-    /// `seen` before it.
+    /// Returns whether the commit thread must commit the queue, because waiters cannot or have not done so within a tick. `seen`
+    /// is the last ticket before that tick.
     fn is_for_the_thread(&self, queue: &mut Queue, seen: u64) -> bool {
         !self.waiters_lead() || queue.urgent || queue.taken < seen
     }
 
-    /// False once stopping.
+    /// Sleeps for one sync interval. Returns false if the committer is stopping.
     fn sleep_an_interval(&self) -> bool {
         let mut queue = self.queue.lock();
         if !queue.stopping {
@@ -650,7 +638,7 @@ impl Queue {
         self.changes.is_empty() && self.notes.is_empty()
     }
 
-    /// Lets `fill` add one submission, or leaves the queue as it was.
+    /// Calls `fill` to add one submission, and rolls the queue back if it fails.
     fn add(
         &mut self,
         fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
@@ -703,7 +691,7 @@ impl Queue {
     }
 }
 
-/// A panic while a batch is written leaves it unknown: its waiters must hear of it.
+/// Fails the committer if a batch write panics, so that its waiters receive an error.
 struct FailOnPanic<'a>(&'a Inner);
 
 impl Drop for FailOnPanic<'_> {
@@ -712,8 +700,7 @@ impl Drop for FailOnPanic<'_> {
     }
 }
 
-/// Leaves out the changes that a later one of their row replaces. Rows are found by their hashes: sorting them by name was a
-/// twentieth of a pipelined `LPUSH`.
+/// Keeps only the last change to each row. Duplicates are found by hash, because sorting by key costs 5% of a pipelined `LPUSH`.
 fn keep_last(batch: &mut Batch) {
     let hashes = batch
         .iter()

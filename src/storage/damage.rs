@@ -1,6 +1,6 @@
-//! The register of damage: reads and scrubs note here what they could not read, and the layers above repair it.
+//! The registry of corrupt data. Reads and scrubs record unreadable parts here, and higher layers repair them.
 //!
-//! It lives in memory. After a restart, damage is found again by the next read or scrub.
+//! The registry is kept only in memory. After a restart, the next read or scrub finds the damage again.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use super::StoreError;
 use crate::metrics;
 
-/// Where an operator reads what to do.
+/// The command that shows operators the runbook for corrupt data.
 pub const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
 
 /// A part of a store that cannot be read.
@@ -21,13 +21,13 @@ pub const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
 pub enum DamagedPart {
     /// A file that the whole store depends on, such as a table.
     File(PathBuf),
-    /// Some table. fjall does not say which, so a scrub has to find it.
+    /// An unidentified table. fjall does not report which one, so a scrub has to find it.
     SomeTable,
-    /// The blob, or the pages, with this id.
+    /// The large value (a blob or a set of pages) with this id.
     Value(u64),
 }
 
-/// What is known to be damaged in one open store.
+/// The known damage in one open store.
 #[derive(Debug, Default)]
 pub struct Damage {
     parts: Mutex<BTreeMap<DamagedPart, String>>,
@@ -37,7 +37,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Notes that a read of `part` has failed, and returns the error for the reader.
+    /// Records a failed read of `part`, and returns the error for the reader.
     pub fn note(&self, part: DamagedPart, what: String) -> StoreError {
         self.failed_reads.fetch_add(1, Ordering::Relaxed);
         let error = StoreError::Damaged(what.as_str().into());
@@ -59,41 +59,40 @@ impl Damage {
         self.parts.lock().remove(part);
     }
 
-    /// Whether `part` is noted.
+    /// Returns whether `part` is recorded as damaged.
     pub fn has(&self, part: &DamagedPart) -> bool {
         self.parts.lock().contains_key(part)
     }
 
-    /// All damaged parts, each with what is wrong.
+    /// Returns all damaged parts with their error messages.
     pub fn parts(&self) -> BTreeMap<DamagedPart, String> {
         self.parts.lock().clone()
     }
 
-    /// What is wrong with the first damaged file.
+    /// Returns the error message of the first damaged file.
     pub fn first_file(&self) -> Option<String> {
         let parts = self.parts.lock();
         let (part, what) = parts.first_key_value()?;
         matches!(part, DamagedPart::File(_)).then(|| what.clone())
     }
 
-    /// Whether more than single values is damaged.
+    /// Returns whether the damage affects the whole store rather than individual values.
     pub fn concerns_store(&self) -> bool {
         let parts = self.parts.lock();
         let first = parts.keys().next();
         first.is_some_and(|part| !matches!(part, DamagedPart::Value(_)))
     }
 
-    /// How many reads have met damage.
+    /// Returns the number of reads that failed on damaged data.
     pub fn failed_reads(&self) -> u64 {
         self.failed_reads.load(Ordering::Relaxed)
     }
 
-    /// Whether this store replaces one that is [set aside](super::aside).
+    /// Returns whether this store is being refilled to replace a [damaged one](super::aside).
     pub fn is_refilling(&self) -> bool {
         self.is_refilling.load(Ordering::Relaxed)
     }
 
-    /// Changes what [`Damage::is_refilling`] says.
     pub fn set_refilling(&self, is_refilling: bool) {
         self.is_refilling.store(is_refilling, Ordering::Relaxed);
     }
@@ -108,7 +107,7 @@ impl Damage {
     }
 }
 
-/// Whether a failed read means that the bytes are lost. A lack of memory, descriptors or rights does not.
+/// Returns whether a read error means that data is lost. A lack of memory, file descriptors or permissions does not.
 pub(super) fn is_loss(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -116,7 +115,7 @@ pub(super) fn is_loss(error: &io::Error) -> bool {
     ) || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
 }
 
-/// The error for bytes that are not those that were written.
+/// Creates the error for a checksum mismatch.
 pub(super) fn mismatch() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "it does not match its checksum")
 }

@@ -1,4 +1,4 @@
-//! The store on disk: a write-ahead log, rows in memory in front of sorted tables, and a thread that flushes them.
+//! The on-disk store: a write-ahead log, memtables over sorted tables, and a flush thread.
 //!
 //! ```text
 //! write ─▶ the WAL: one frame of a segment ─▶ memtable of that segment, by the sort thread
@@ -8,15 +8,15 @@
 //! get, range, visit: memtables, newest first, over the tables
 //! ```
 //!
-//! - A write returns when its frame is in the kernel: it survives the process. [`Durability::Synced`] and
-//!   [`Store::sync`] sync the segment beside writes that go on.
-//! - A batch appears in the memtable under one lock, and a reader takes leaves of all memtables and a snapshot of the
-//!   tables under that lock: so it sees a batch whole or not at all. What is flushed meanwhile says the same twice.
-//! - A flush writes one space after the other. Flushing twice changes nothing, so a crash at any point of it is repaired by
-//!   doing it again: that is why the segment is synced first, under any policy. The tables say how far they have come; the
-//!   segments behind must follow on without a gap, or the store does not open.
-//! - Segments that wait are bounded: then a write blocks, and [`Store::is_ready`] says beforehand that it would.
-//! - After a failed append, sync or ingestion the store takes no more writes until reopened, and reads go on.
+//! - A write returns once its frame is in the kernel, so it survives a process crash. [`Durability::Synced`] and [`Store::sync`]
+//!   sync the segment without blocking other writes.
+//! - Readers see batches atomically: a batch enters the memtable under one lock, and a reader snapshots the memtables and tables
+//!   under that lock. Rows flushed meanwhile are identical in both.
+//! - A flush writes one keyspace at a time. It is idempotent, so it is simply repeated after a crash; the segment is therefore
+//!   synced first under every policy. The tables record the last flushed segment. If the later segments have a gap, the store
+//!   does not open.
+//! - The number of unflushed segments is bounded. At the limit writes block, which [`Store::is_ready`] reports in advance.
+//! - After a failed append, sync or ingestion, the store is read-only until it is reopened.
 
 mod layers;
 mod sorting;
@@ -51,7 +51,7 @@ use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
 };
 
-/// Fewer removed rows than this take too little memory to matter.
+/// The minimum number of memtable tombstones that justifies an early flush to free memory.
 const MANY_REMOVED: usize = 10_000;
 
 /// A [`Store`] in a data directory, with its sort, flush and merge threads.
@@ -60,7 +60,7 @@ pub struct DiskStore {
     blobs: Arc<BlobFiles>,
     threads: Vec<JoinHandle<()>>,
     fingerprint: Fingerprint,
-    // Last: the lock goes after everything else is closed.
+    // Declared last, so that the directory lock is released after everything else is closed.
     dir: DataDir,
 }
 
@@ -69,24 +69,24 @@ struct Shared {
     path: PathBuf,
     tables: Tables,
     wal: Wal,
-    /// Read its active memtable through [`Shared::sorted`].
+    /// The memtables. Read the active one through [`Shared::sorted`], which first inserts queued rows.
     rows: RwLock<Layers>,
     unsorted: Unsorted,
-    /// Size at which a segment is full, as there is room.
+    /// The size at which a WAL segment is sealed, adjusted to the available disk space.
     segment_bytes: AtomicU64,
-    /// When a segment was full last.
+    /// When a WAL segment was last sealed.
     sealed_at: Mutex<Instant>,
     options: DiskOptions,
     failed: OnceLock<StoreError>,
     stopping: Mutex<bool>,
-    /// Rung, with `stopping`, when there may be something to flush.
+    /// Signalled when there may be a segment to flush. Used with the `stopping` mutex.
     work: Condvar,
-    /// Rung, with the right to append, when a segment has been flushed.
+    /// Signalled when a segment has been flushed. Used with the WAL writer lock.
     flushed: Condvar,
 }
 
 impl DiskStore {
-    /// Opens the data directory at `path`, making it if there is none.
+    /// Opens the data directory at `path`, creating it if necessary.
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let mut store = DiskStore::open_without_threads(path, options, boot_id())?;
         store
@@ -104,7 +104,8 @@ impl DiskStore {
         Ok(store)
     }
 
-    /// Gives an empty store the node's own rows from the one that is set aside. Without them the node would found a cluster.
+    /// Restores the node's metadata into the empty store that replaces a damaged one. Without it, the node would create a new
+    /// cluster.
     fn begin_refill(&self) -> Result<(), OpenError> {
         let path = self.dir.path();
         self.dir.damage().set_refilling(true);
@@ -294,7 +295,7 @@ impl Store for DiskStore {
     }
 
     fn is_ready(&self) -> bool {
-        // A thread that is appending now is either quick or itself waiting for room.
+        // If another thread holds the WAL lock, it either finishes quickly or is itself waiting for a flush.
         self.shared
             .wal
             .try_writer()
@@ -335,10 +336,10 @@ impl Store for DiskStore {
             disk_bytes: tables.disk_bytes + wal_bytes + self.blobs.disk_bytes(),
             wal_bytes,
             wal_segments: rows.sealed.len() as u64 + 1,
-            // Rows share the memory of their frames.
+            // Memtable rows point into their WAL frame buffers, so the two sizes are about equal.
             memtable_bytes: wal_bytes,
             flushes_pending: rows.sealed.len() as u64,
-            // A failed store merges nothing, whatever room there is, until it is opened again.
+            // A failed store does not merge tables until it is reopened, so it does not report congestion.
             is_congested: tables.is_congested && self.shared.alive().is_ok(),
             ..tables
         }
@@ -379,7 +380,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Begins a segment with a staged file, whose memtable becomes the active one.
+    /// Commits a staged batch: starts a WAL segment that refers to its file, and makes its memtable the active one.
     fn append_staged(&self, mut file: StagedFile, mut batch: Batch) -> Result<(), StoreError> {
         self.alive()?;
         let mut writer = self.wal.writer();
@@ -397,15 +398,15 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes a frame, and answers its rows.
+    /// Appends a batch to the WAL and returns its encoded rows.
     fn log(&self, writer: &mut Writer, batch: &[Change]) -> Result<Bytes, StoreError> {
         self.wal
             .append(writer, batch)
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))
     }
 
-    /// A staged batch fills up to two segments at once. Its writer waits for flushes, so that the others do not have to.
-    /// Under a load that never lets them catch up, it takes its turn after a while.
+    /// Waits until two more segments can be sealed, as a staged batch may require, so that other writers do not stall. Stops
+    /// waiting after `QUIET` if flushes never catch up.
     fn await_flushes_for_staged(&self) {
         let most = self.options.segments_waiting.saturating_sub(2);
         let must_wait = || self.rows.read().sealed.len() > most && self.alive().is_ok();
@@ -424,7 +425,7 @@ impl Shared {
         writer.has_spare() && self.rows.read().sealed.len() < self.options.segments_waiting
     }
 
-    /// Hands the full segment to the carrier and begins a new one; waits while too many wait already.
+    /// Hands the current WAL segment to the flush thread and starts a new one. Blocks while too many segments await flushing.
     fn seal(&self, writer: &mut MutexGuard<'_, Writer>) -> Result<(), StoreError> {
         while self.rows.read().sealed.len() >= self.options.segments_waiting {
             self.alive()?;
@@ -451,7 +452,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Rows of `[from, to)`, of all layers and the tables at one moment.
+    /// Returns the rows in `[from, to)` from a consistent snapshot of the memtables and tables.
     fn merged(
         &self,
         space: Space,
@@ -494,7 +495,7 @@ impl Shared {
         Merged::new(layers, tables.rev())
     }
 
-    /// The carrier's life: a spare segment ahead of the writer, then the oldest full one into the tables.
+    /// Runs the flush thread, which prepares a spare WAL segment and flushes the oldest sealed one to the tables.
     fn flush_loop(&self) {
         while let Some(oldest) = self.await_work() {
             let done = catch_unwind(AssertUnwindSafe(|| self.flush_one(oldest.as_deref())))
@@ -506,7 +507,8 @@ impl Shared {
         }
     }
 
-    /// What to do next: a segment to flush, or only a spare one to make; none when the store is closed.
+    /// Waits for work. Returns a segment to flush, `Some(None)` if only a spare segment is needed, or `None` if the store is
+    /// closing.
     fn await_work(&self) -> Option<Option<Arc<Sealed>>> {
         let mut stopping = self.stopping.lock();
         loop {
@@ -532,7 +534,7 @@ impl Shared {
             .sync_through(oldest.marker)
             .map_err(|e| format!("the journal cannot be synced: {e}"))?;
         self.tables.ingest(&oldest.memtable, oldest.marker)?;
-        // Freed here, not under the lock.
+        // Keep the memtable in a variable, so that it is freed outside the lock.
         let gone = self.rows.write().sealed.remove(0);
         self.wal
             .remove(gone.marker.segment)
@@ -544,7 +546,7 @@ impl Shared {
             .map_err(|e| e.to_string())
     }
 
-    /// Merges tables and makes room as long as the store is open.
+    /// Runs the merge thread, which merges tables and reclaims disk space until the store closes.
     fn merge(&self) {
         let mut checked_at = Instant::now();
         let mut written = 0;
@@ -580,8 +582,8 @@ impl Shared {
             .tidy(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
     }
 
-    /// What was removed is gone from the disk only when the tables know of it. On an idle node the segment that says so would
-    /// never be full.
+    /// Seals the active segment early if flushing it would let much disk space be reclaimed. On an idle node it would otherwise
+    /// never fill up.
     fn seal_what_removes_much(&self) {
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = {
@@ -604,8 +606,8 @@ impl Shared {
         }
     }
 
-    /// What was removed takes as much memory as it did before, until the tables know of it. While much goes on a segment is full
-    /// soon; on an idle node it never would be.
+    /// Seals the active segment early if its memtable is mostly tombstones. Deleted rows hold memory until a flush, which an idle
+    /// node would otherwise never reach.
     fn seal_what_was_removed(&self) {
         let (rows, count) = {
             let layers = self.sorted();
@@ -626,7 +628,7 @@ impl Shared {
         }
     }
 
-    /// A disk that does not say how much room it has is taken to have enough.
+    /// Returns the free and total disk space, or unlimited space if the query fails.
     fn capacity(&self) -> DiskCapacity {
         DiskCapacity::at(&self.path).unwrap_or(DiskCapacity {
             free: u64::MAX,
@@ -634,7 +636,7 @@ impl Shared {
         })
     }
 
-    /// False once the store is closed.
+    /// Sleeps until the next merge check. Returns false if the store is closing.
     fn pause(&self) -> bool {
         let mut stopping = self.stopping.lock();
         if !*stopping {
@@ -644,7 +646,7 @@ impl Shared {
     }
 
     fn notify_flushed(&self) {
-        // Between its look and its sleep a waiter has the right to append.
+        // Take the WAL lock to avoid a lost wakeup: a waiter holds it between its check and its wait.
         drop(self.wal.writer());
         self.flushed.notify_all();
     }
@@ -669,7 +671,7 @@ fn unopened(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
     }
 }
 
-/// Makes the write-ahead log of a fresh directory, or reads the one that is there.
+/// Creates the WAL of a new data directory, or recovers the existing one.
 fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Recovered), OpenError> {
     let place = dir.wal();
     let recovered = if dir.is_fresh() {

@@ -7,14 +7,14 @@ pub(super) const MIB: u64 = 1024 * 1024;
 pub struct DiskOptions {
     /// Block cache, in bytes.
     pub cache_bytes: u64,
-    /// Size at which a segment of the write-ahead log is full and its rows are flushed into tables, in bytes. Larger ones
-    /// are compacted less and take more memory: rows take their bytes in the write-ahead log and about 80 more.
+    /// The size at which a WAL segment is sealed and flushed to tables. Larger segments need less compaction but more memory:
+    /// each row takes its WAL size plus about 80 bytes.
     pub segment_bytes: u64,
-    /// Full segments that may wait for that before writes do, at least one.
+    /// The number of sealed segments that may await flushing before writes block; at least 1.
     pub segments_waiting: usize,
-    /// Size of a table, in bytes. Segments and tables are smaller where there is little room.
+    /// The target size of a table. Segments and tables are smaller when disk space is low.
     pub table_bytes: u64,
-    /// Compress tables with lz4. Fixed when the directory is made.
+    /// Compress tables with LZ4. Fixed when the data directory is created.
     pub compress: bool,
 }
 

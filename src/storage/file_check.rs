@@ -1,7 +1,7 @@
 //! Checking the files of a store against their checksums, in steps that a caller can throttle.
 //!
-//! It reads the directory and nothing else, so it works beside an open store, past its block cache, and on one that does not open.
-//! Blobs are checked through the rows that name them, and the write-ahead log when it is replayed.
+//! The check reads files directly and bypasses the block cache, so it works both on an open store and on one that fails to open.
+//! Blobs are checked through the rows that refer to them, and the WAL during replay.
 
 use std::fmt::{self, Display};
 use std::fs::{self, File};
@@ -14,15 +14,13 @@ use super::damage::{is_loss, mismatch};
 use super::format::{self, OpenError};
 use super::tables::manifest::{self, ListedTable};
 
-/// Bytes that one step reads.
+/// The number of bytes read per iteration.
 const STEP_BYTES: usize = 256 << 10;
 
 /// A file that did not pass its check.
 #[derive(Debug)]
 pub struct BadFile {
-    /// Which file.
     pub path: PathBuf,
-    /// What is wrong.
     pub source: io::Error,
 }
 
@@ -43,12 +41,12 @@ impl BadFile {
         }
     }
 
-    /// Whether its bytes are lost, and not just out of reach.
+    /// Returns whether the file's data is lost rather than temporarily inaccessible.
     pub fn is_damaged(&self) -> bool {
         is_loss(&self.source)
     }
 
-    /// Why the data directory `dir` does not open.
+    /// Converts the failed check into an error for opening the data directory `dir`.
     pub(super) fn into_open_error(self, dir: &Path) -> OpenError {
         if self.is_damaged() {
             OpenError::damaged(dir, self.to_string())
@@ -58,16 +56,17 @@ impl BadFile {
     }
 }
 
-/// A check of the files that a store had when it began. Each item is a step: the bytes that it read, or a bad file.
+/// An iterator that verifies the files that a store had when the check started. Each item is a count of bytes read, or a bad
+/// file.
 pub struct FileCheck {
     bad: Vec<BadFile>,
     tables: Vec<ListedTable>,
-    /// The last of `tables`, as far as it is read.
+    /// The open file and running checksum of the last entry in `tables`.
     reading: Option<(File, Box<Xxh3>)>,
 }
 
 impl FileCheck {
-    /// Checks the small files of the data directory `dir`, and lists its tables. Blocks, as each step does.
+    /// Checks the metadata files in `dir` and lists its tables. Blocks on I/O, as does each iteration.
     pub fn of(dir: &Path) -> FileCheck {
         let rows = dir.join(format::ROWS);
         let (mut bad, mut tables) = (format::bad_files(dir), Vec::new());
@@ -86,14 +85,14 @@ impl FileCheck {
         }
     }
 
-    /// Adds the first damaged file of `dir` to an error that names none.
+    /// Appends the first damaged file in `dir` to an error message that lacks a file name.
     pub fn explain(dir: &Path, what: impl Display) -> String {
         let mut bad = FileCheck::of(dir).filter_map(Result::err);
         let first = bad.find(BadFile::is_damaged);
         first.map_or_else(|| what.to_string(), |bad| format!("{what} ({bad})"))
     }
 
-    /// Reads the next part of a table; 0 bytes at its end.
+    /// Reads and hashes the next chunk of a table. Returns 0 at the end of the file.
     fn read_on(&mut self, table: &ListedTable) -> io::Result<usize> {
         let (file, mut hasher) = match self.reading.take() {
             Some(reading) => reading,
@@ -127,14 +126,14 @@ impl Iterator for FileCheck {
             }
             Err(error) => match manifest::listed_tables(&table.tree) {
                 Ok(listed) if listed.contains(&table) => Err(BadFile::at(&table.path())(error)),
-                // A merge has replaced it meanwhile.
+                // A concurrent merge has replaced the table.
                 listed => listed.map(|_| 0),
             },
         })
     }
 }
 
-/// Checks a file that is read at once.
+/// Reads a small file into memory and validates it with `is_intact`.
 pub(super) fn check_small(
     path: &Path,
     is_intact: impl FnOnce(Vec<u8>) -> bool,

@@ -1,26 +1,24 @@
-//! The data directory: its format, its lock, its fingerprint, and the durable mark.
+//! The data directory: its format version, lock, fingerprint and `MARK` file.
 //!
 //! ```text
-//! FORMAT      text: magic, format version, which program made it, checksum
-//! LOCK        held while a process has the directory; its inode is part of the fingerprint
-//! MARK        the durable mark: magic, version, length, value, xxh3 of all that
-//! journal/    segments: what was written and is not in tables yet
+//! FORMAT      text: magic, format version, creating program version, checksum
+//! LOCK        held while a process uses the directory; its inode is part of the fingerprint
+//! MARK        a value for detecting data loss: magic, version, length, value, xxh3 of these fields
+//! journal/    WAL segments that are not flushed to tables yet
 //! rows/       sorted tables
 //! blobs/      large values
 //! NODE, damaged/   see `aside`
-//! FORMAT.loading, redynamo-load/   in place of FORMAT while Redis' files are loaded; the importer's state
-//! backups/    copies of what a node held, by name
+//! FORMAT.loading, redynamo-load/   replaces FORMAT while Redis' files are loaded; the importer's state
+//! backups/    backups, by name
 //! ```
 //!
-//! Other files may lie beside these, before the first start and after: a configuration, a log, what a Redis left. They are
-//! never touched.
+//! The directory may also hold other files, such as a configuration, a log or Redis' data files. They are never modified.
 //!
-//! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `blobs/`, `journal/`, and at last `FORMAT.new` renamed to
-//! `FORMAT`. So a directory without `FORMAT` holds nothing worth keeping and a crash while making one is repaired by
-//! making it again. Format 1 is refused. In format 2 every space had one tree, and before 4 there were no pages, blobs
-//! or staged batches; such a directory is
-//! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the write-ahead log.
-//! Every file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
+//! A directory is created in this order: `LOCK`, `FORMAT.new`, `rows/`, `blobs/`, `journal/`, and finally `FORMAT.new` is renamed
+//! to `FORMAT`. A directory without `FORMAT` thus holds no data, and an interrupted creation is simply repeated. Format 1 is
+//! refused. Format 2 has one tree per keyspace, and formats before 4 lack pages, blobs and staged batches. An upgrade replaces
+//! `FORMAT` as its last action, before any write to the WAL. Files are replaced by writing and syncing a new file, renaming it,
+//! and syncing the directory.
 
 use std::fmt;
 use std::fs::{self, File, TryLockError};
@@ -38,7 +36,7 @@ use super::file_check::{BadFile, check_small};
 use super::{Damage, Space, StoreError, aside};
 use crate::base::codec::Reader;
 
-/// The format that this program writes. A change of anything on disk that an older program would misread raises it.
+/// The data format that this version writes. Increment it for any on-disk change that an older version would misread.
 pub const FORMAT_VERSION: u32 = 4;
 
 /// The oldest format that this program migrates.
@@ -56,10 +54,10 @@ const WAL: &str = "journal";
 const BLOBS: &str = "blobs";
 /// The first format with pages and blobs.
 const PAGES_FORMAT: u32 = 4;
-/// Where backups lie, if the directory has any.
+/// The subdirectory for backups.
 pub const BACKUPS: &str = "backups";
-/// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted:
-/// with any of these it is damaged, or belongs to another program that uses the same names.
+/// Entries that exist without `FORMAT` only after an interrupted creation. Otherwise they mean that the directory is damaged or
+/// belongs to another program.
 const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
 /// The files and folders that make up a store.
 pub(super) const STORE_FILES: [&str; 5] = [FORMAT, MARK, ROWS, WAL, BLOBS];
@@ -68,62 +66,48 @@ const FORMAT_MAGIC: &str = "redynamo data directory";
 const MARK_MAGIC: u32 = 0x5244_4d4b;
 const MARK_VERSION: u8 = 1;
 
-/// Why a data directory cannot be opened. Each reads as one line for an operator.
+/// Why a data directory cannot be opened. Each error displays as one line.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process, or this one, has it open.
+    /// The directory is already open in this or another process.
     #[error("{} is in use by another process: stop that one, or choose another 'dir'", .0.display())]
     InUse(PathBuf),
-    /// It has something of the name that this program would give to its own, and nothing says that it is a data directory.
+    /// The directory has no `FORMAT` file, but contains an entry that the store would overwrite.
     #[error(
         "{} is not a redynamo data directory, and has a '{name}', as one would have; choose another, or restore its FORMAT",
         .dir.display()
     )]
     NotOurs {
-        /// Which directory.
         dir: PathBuf,
-        /// What is in the way.
+        /// The name of the conflicting entry.
         name: &'static str,
     },
-    /// It was made by a program that knows more formats than this one.
+    /// The directory has a newer format than this version supports.
     #[error("{} has data format {found}; this program knows up to {FORMAT_VERSION}", .dir.display())]
     UnknownFormat {
-        /// Which directory.
         dir: PathBuf,
-        /// What its FORMAT file says.
+        /// The version in the `FORMAT` file.
         found: u32,
     },
-    /// Its format is older than any that this program migrates.
+    /// The directory's format is too old to migrate.
     #[error(
         "{} has data format {found}, which this program no longer reads; start a version that writes format {OLDEST_FORMAT} on it once",
         .dir.display()
     )]
     ObsoleteFormat {
-        /// Which directory.
         dir: PathBuf,
-        /// What its FORMAT file says.
+        /// The version in the `FORMAT` file.
         found: u32,
     },
-    /// Something in it is missing or cannot be read.
+    /// A file in the directory is missing or corrupt.
     #[error("{} is damaged: {what}", .dir.display())]
-    Damaged {
-        /// Which directory.
-        dir: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
-    /// The file system says no.
+    Damaged { dir: PathBuf, what: String },
+    /// A file system operation failed.
     #[error("{}: {source}", .path.display())]
-    Io {
-        /// Which file or directory.
-        path: PathBuf,
-        /// What it said.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 impl OpenError {
-    /// Damage of `dir`, said as `what`.
     pub fn damaged(dir: &Path, what: impl Into<String>) -> Self {
         OpenError::Damaged {
             dir: dir.to_owned(),
@@ -131,7 +115,7 @@ impl OpenError {
         }
     }
 
-    /// What the file system said of `path`.
+    /// Returns a function that attaches `path` to an I/O error.
     pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         |source| OpenError::Io {
             path: path.to_owned(),
@@ -140,10 +124,9 @@ impl OpenError {
     }
 }
 
-/// Which disk of which machine a data directory lies on: a digest of the machine's id, the file system's device number
-/// and the inode of the lock file. A copied or restored directory has another one. It may also change without a copy
-/// (a device renumbered at boot), which costs a new actor id
-/// and catching up with the others, and nothing else.
+/// Identifies the physical location of a data directory: a hash of the machine id, the device number and the lock file's inode.
+/// Copying or restoring the directory changes it. A spurious change (a device renumbered at boot) only costs a new actor id and a
+/// catch-up with the other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub u128);
 
@@ -153,29 +136,28 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Which boot of this machine it is; 0 if the kernel does not say.
+/// Returns the kernel's boot id, or 0 if it is unavailable.
 pub fn boot_id() -> u128 {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = text.trim().chars().filter(|c| *c != '-').collect();
     u128::from_str_radix(&digits, 16).unwrap_or(0)
 }
 
-/// A data directory, held: no other process can open it until this is dropped.
+/// A locked data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     lock: File,
     fresh: bool,
-    /// The format that it is in; that of this program if it is fresh.
+    /// The directory's format version.
     version: u32,
-    /// Held while the mark is replaced: two at once would write one temporary file.
+    /// Serializes updates of the `MARK` file, which share one temporary file.
     marking: Mutex<()>,
     damage: Arc<Damage>,
 }
 
 impl Drop for DataDir {
-    /// A process that another thread is just starting has every open file until it runs its own program: closing ours would
-    /// not end the lock.
+    /// Unlocks explicitly. Closing is not enough, since a forked child shares the descriptor until it calls `exec`.
     fn drop(&mut self) {
         if let Err(error) = self.lock.unlock() {
             tracing::warn!(
@@ -187,8 +169,8 @@ impl Drop for DataDir {
 }
 
 impl DataDir {
-    /// Opens or begins to make the data directory at `path`. If it [`is_fresh`](Self::is_fresh), call
-    /// [`finish`](Self::finish) once everything that belongs into it is there.
+    /// Opens the data directory at `path`, or starts to create it. If it [`is_fresh`](Self::is_fresh), call
+    /// [`finish`](Self::finish) after creating its contents.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         fs::create_dir_all(path).map_err(OpenError::io(path))?;
         if !aside::is_ordered(path) {
@@ -198,7 +180,7 @@ impl DataDir {
         if aside::is_ordered(path) {
             aside::move_store(path).map_err(OpenError::io(path))?;
         }
-        // Again under the lock: a process that had it meanwhile may have made the directory.
+        // Check again under the lock: another process may have created the directory meanwhile.
         let fresh = !exists(&path.join(FORMAT))?;
         let version = if fresh {
             FORMAT_VERSION
@@ -224,22 +206,22 @@ impl DataDir {
         self.fresh
     }
 
-    /// What is known to be damaged in it.
+    /// Returns the registry of corrupt data in this directory.
     pub fn damage(&self) -> &Arc<Damage> {
         &self.damage
     }
 
-    /// Where sorted tables are kept.
+    /// Returns the directory of the sorted tables.
     pub fn rows(&self) -> PathBuf {
         self.path.join(ROWS)
     }
 
-    /// Where the write-ahead log's segments are kept.
+    /// Returns the directory of the WAL segments.
     pub fn wal(&self) -> PathBuf {
         self.path.join(WAL)
     }
 
-    /// Makes the write-ahead log's directory, empty.
+    /// Creates an empty WAL directory, replacing any existing one.
     pub fn make_wal(&self) -> Result<(), OpenError> {
         let wal = self.wal();
         remove_dir(&wal)?;
@@ -247,12 +229,12 @@ impl DataDir {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
-    /// Whether the directory has had a space since it was finished.
+    /// Returns whether the keyspace must already exist, given the directory's format.
     pub fn has_space(&self, space: Space) -> bool {
         !self.fresh && (space != Space::Pages || self.version >= PAGES_FORMAT)
     }
 
-    /// Makes the directory of blobs if there is none, and answers its path. Tools that copy files may leave out an empty one.
+    /// Creates the blob directory if necessary and returns its path. Copy tools may omit an empty directory.
     pub fn make_blobs(&self) -> Result<PathBuf, OpenError> {
         let blobs = self.path.join(BLOBS);
         if !exists(&blobs)? {
@@ -262,12 +244,11 @@ impl DataDir {
         Ok(blobs)
     }
 
-    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Declares a fresh directory made, and one of an older format raised.
+    /// Completes the creation or upgrade of the directory by installing its `FORMAT` file.
     pub fn finish(&mut self) -> Result<(), OpenError> {
         if !self.fresh && self.version == FORMAT_VERSION {
             return Ok(());
@@ -282,7 +263,6 @@ impl DataDir {
         Ok(())
     }
 
-    /// See [`Fingerprint`].
     pub fn fingerprint(&self) -> Result<Fingerprint, OpenError> {
         let meta = self.lock.metadata().map_err(OpenError::io(&self.path))?;
         let mut text = machine_id();
@@ -291,7 +271,7 @@ impl DataDir {
         Ok(Fingerprint(xxh3_128(&text)))
     }
 
-    /// The mark, if one was set. A mark that does not check is [`StoreError::Damaged`].
+    /// Reads the `MARK` file, if it exists. Returns [`StoreError::Damaged`] on a checksum mismatch.
     pub fn mark(&self) -> Result<Option<Bytes>, StoreError> {
         match fs::read(self.path.join(MARK)) {
             Ok(raw) => decode_mark(raw)
@@ -303,7 +283,7 @@ impl DataDir {
         }
     }
 
-    /// Replaces the mark. When this returns the new one is on disk; if it fails, the old or the new one is.
+    /// Replaces the `MARK` file durably. After an error, the file holds either the old or the new value.
     pub fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         replace_file(&self.path, MARK_NEW, MARK, &encode_mark(value))
@@ -320,7 +300,7 @@ impl DataDir {
         }
         let note = self.path.join(FORMAT_NEW);
         write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
-        // Last, and after a sync: until then it shows that the files above are ours.
+        // Remove `FORMAT.loading` last, after a sync: until then it proves that the leftover files belong to this store.
         let loading = self.path.join(FORMAT_LOADING);
         if exists(&loading)? {
             self.sync_paths()?;
@@ -331,7 +311,8 @@ impl DataDir {
 
     fn sync_paths(&self) -> Result<(), OpenError> {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))?;
-        // The directory's own name; a parent that cannot be opened (a mount's root) has no name of ours to lose.
+        // Sync the directory's entry in its parent. A parent without access permission, as above a mount point, has no new entry
+        // to lose.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
             sync_dir(parent)
                 .or_else(ignore_permission)
@@ -341,26 +322,26 @@ impl DataDir {
     }
 }
 
-/// Has the directory at `path` made anew when it is opened next, as if its making had been interrupted. Backups stay.
+/// Makes the next open recreate the directory, as after an interrupted creation. Backups are kept.
 pub fn start_over(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
-    // In this order: without FORMAT a mark would be a stranger's.
+    // Remove `FORMAT` last: without it, a remaining `MARK` would be taken for another program's file.
     for name in [aside::NODE, MARK, MARK_NEW, FORMAT] {
         remove_file(&path.join(name))?;
     }
     sync_dir(path).map_err(OpenError::io(path))
 }
 
-/// Makes the open, empty store at `path` provisional: until [`finish_load`], the next opening discards it, and earlier
-/// releases refuse it. Returns a place for temporary files, which goes either way.
+/// Makes the open, empty store at `path` provisional: until [`finish_load`], the next open discards it and earlier releases
+/// refuse it. Returns a directory for temporary files, which is deleted in either case.
 pub fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
     rename_synced(path, FORMAT, FORMAT_LOADING)?;
     Ok(path.join(LOAD_STATE))
 }
 
-/// Keeps what was written since [`begin_load`]. The store must be synced.
+/// Commits the data written since [`begin_load`]. The store must already be synced.
 pub fn finish_load(path: &Path) -> Result<(), OpenError> {
     remove_dir(&path.join(LOAD_STATE))?;
     rename_synced(path, FORMAT_LOADING, FORMAT)
@@ -372,11 +353,11 @@ fn rename_synced(dir: &Path, from: &str, to: &str) -> Result<(), OpenError> {
         .map_err(OpenError::io(dir))
 }
 
-/// A directory without FORMAT is made one, so that what would be written over must not be there.
+/// Refuses to initialize a directory if that would overwrite another program's files.
 fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
     for name in MADE_LATER {
         let taken = exists(&path.join(name))?;
-        // A process that makes it now has one of both; the lock will tell.
+        // If another process is creating the directory, one of the two `FORMAT` files exists, and locking will fail later.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
         if taken && !ours && !exists(&path.join(FORMAT_LOADING))? {
             return Err(OpenError::NotOurs {
@@ -411,7 +392,7 @@ fn encode_format() -> String {
     format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()))
 }
 
-/// The format of a directory, if this program knows it.
+/// Reads the directory's format version and checks that it is supported.
 fn check_format(dir: &Path) -> Result<u32, OpenError> {
     let path = dir.join(FORMAT);
     let raw = fs::read(&path).map_err(OpenError::io(&path))?;
@@ -444,12 +425,12 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
     Ok(version)
 }
 
-/// Which of FORMAT and MARK do not pass their checks.
+/// Verifies `FORMAT` and `MARK`, and returns those that fail.
 pub(super) fn bad_files(dir: &Path) -> Vec<BadFile> {
     let is_format = |_| !matches!(check_format(dir), Err(OpenError::Damaged { .. }));
     let format = check_small(&dir.join(FORMAT), is_format).err();
     let mark = check_small(&dir.join(MARK), |raw| decode_mark(raw).is_some()).err();
-    // A store without a mark opens.
+    // A missing `MARK` file is not an error.
     let mark = mark.filter(|bad| bad.source.kind() != io::ErrorKind::NotFound);
     format.into_iter().chain(mark).collect()
 }
@@ -464,7 +445,7 @@ fn encode_mark(value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// `None` for anything but what [`encode_mark`] made.
+/// Decodes the output of [`encode_mark`]; `None` if it is invalid.
 fn decode_mark(raw: Vec<u8>) -> Option<Bytes> {
     let body = raw.len().checked_sub(8)?;
     let expected = xxh3_64(raw.get(..body)?);
@@ -485,7 +466,7 @@ fn machine_id() -> Vec<u8> {
         .unwrap_or_default()
 }
 
-/// Puts `content` under `name` in `dir`, atomically and synced.
+/// Atomically and durably replaces the file `name` in `dir` with `content`.
 pub(super) fn replace_file(
     dir: &Path,
     temporary: &str,
@@ -504,7 +485,7 @@ fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Makes what was done to a directory's entries survive the machine.
+/// Makes changes to a directory's entries durable.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
@@ -547,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_is_made_once_and_opened_again() {
+    fn data_directory_is_initialized_only_on_the_first_open() {
         let tmp = tempfile::tempdir().unwrap();
         let path = tmp.path().join("a/b");
         let mut dir = DataDir::open(&path).unwrap();
@@ -558,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_whose_making_was_interrupted_is_made_again() {
+    fn partially_created_data_directory_is_recreated() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = DataDir::open(tmp.path()).unwrap();
         fs::create_dir(dir.rows()).unwrap();
@@ -571,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_to_start_over_is_empty_but_for_its_backups() {
+    fn resetting_a_data_directory_discards_the_store_and_keeps_backups() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         dir.set_mark(b"used").unwrap();
@@ -585,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_use_is_refused_with_one_line() {
+    fn opening_a_locked_data_directory_fails_with_an_in_use_error() {
         let tmp = tempfile::tempdir().unwrap();
         let _held = made(tmp.path());
         let error = DataDir::open(tmp.path()).unwrap_err();
@@ -600,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_free_once_it_is_closed_though_a_starting_process_has_its_files() {
+    fn closing_releases_the_directory_lock_despite_an_inherited_descriptor() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         let _inherited = dir.lock.try_clone().unwrap();
@@ -609,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_others_are_no_trouble_and_stay() {
+    fn unrelated_files_in_the_data_directory_are_preserved() {
         let tmp = tempfile::tempdir().unwrap();
         for name in ["redis.conf", "dump.rdb", "redis.log", ".hidden"] {
             fs::write(tmp.path().join(name), name).unwrap();
@@ -620,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_something_in_the_way_is_refused_and_left_as_it_was() {
+    fn directory_with_a_conflicting_file_name_is_refused_and_left_unchanged() {
         for name in ["rows", "journal", "MARK"] {
             let tmp = tempfile::tempdir().unwrap();
             fs::write(tmp.path().join(name), "theirs").unwrap();
@@ -636,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_format_of_the_future_is_named() {
+    fn newer_data_format_is_refused_with_its_version_in_the_error() {
         let tmp = tempfile::tempdir().unwrap();
         drop(made(tmp.path()));
         let body = format!("{FORMAT_MAGIC}\nformat 7\ncreated by 9.0.0\n");
@@ -672,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_format_2_is_raised_when_it_is_finished() {
+    fn format_2_directory_is_upgraded_only_when_opening_completes() {
         let tmp = tempfile::tempdir().unwrap();
         made_in_format(tmp.path(), 2);
         let mut dir = DataDir::open(tmp.path()).unwrap();
@@ -683,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn a_format_file_changed_in_any_byte_is_damage() {
+    fn corruption_of_any_byte_in_the_format_file_is_detected() {
         let tmp = tempfile::tempdir().unwrap();
         drop(made(tmp.path()));
         let path = tmp.path().join(FORMAT);
@@ -700,7 +681,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_is_replaced_and_survives() {
+    fn mark_file_can_be_replaced_and_survives_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         assert_eq!(dir.mark(), Ok(None));
@@ -716,7 +697,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_mark_says_so_and_can_be_replaced() {
+    fn corrupt_mark_file_is_reported_and_can_be_replaced() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = made(tmp.path());
         dir.set_mark(b"value").unwrap();
@@ -737,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fingerprint_stays_with_the_directory_and_not_with_a_copy() {
+    fn directory_fingerprint_survives_reopening_and_differs_for_a_copy() {
         let tmp = tempfile::tempdir().unwrap();
         let (here, copy) = (tmp.path().join("here"), tmp.path().join("copy"));
         let first = made(&here).fingerprint().unwrap();
@@ -751,7 +732,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_mark_or_refused_without_a_panic(raw: Vec<u8>, value: Vec<u8>) {
+        fn mark_file_encoding_round_trips_and_rejects_random_bytes(raw: Vec<u8>, value: Vec<u8>) {
             prop_assert_eq!(decode_mark(raw), None);
             prop_assert_eq!(decode_mark(encode_mark(&value)), Some(Bytes::from(value)));
         }

@@ -8,27 +8,27 @@ use ::fjall::config::PartitioningPolicy;
 use ::fjall::{Database, Error, Keyspace, KeyspaceCreateOptions, PersistMode};
 use bytes::Bytes;
 
-/// Bytes for the block cache, and again for the write buffer.
+/// The size of the block cache, and also of the write buffer, in bytes.
 const MEMORY: u64 = 8 << 20;
-/// From this many rows on, a table of their own is worth its syncs.
+/// The minimum number of rows for which writing a separate table is worth its syncs.
 const ROWS_OF_TABLE: usize = 4096;
 
-/// After a crash it holds the changes up to some point, at least up to the last [`DiskMap::sync`].
-/// Keys have between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
+/// A persistent sorted map. A crash preserves a prefix of the changes, at least up to the last [`DiskMap::sync`]. Keys have
+/// between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
 pub struct DiskMap {
     rows: Keyspace,
     db: Database,
 }
 
 impl DiskMap {
-    /// Opens or creates it.
+    /// Opens or creates the map in `dir`.
     pub fn open(dir: &Path) -> io::Result<DiskMap> {
         let builder = Database::builder(dir)
             .cache_size(MEMORY)
             .worker_threads(1)
             .manual_journal_persist(true);
         let db = builder.open().map_err(failed)?;
-        // The whole filter or index of a large table does not fit the cache, and would be read for every lookup.
+        // Partition filters and indexes: those of a large table would not fit in the cache, and would be reread for every lookup.
         let options = || {
             KeyspaceCreateOptions::default()
                 .filter_block_partitioning_policy(PartitioningPolicy::all(true))
@@ -42,12 +42,10 @@ impl DiskMap {
         })
     }
 
-    /// The value of a key.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         Ok(self.rows.get(key).map_err(failed)?.map(Bytes::from))
     }
 
-    /// Sets a key.
     pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.rows.insert(key, value).map_err(failed)
     }
@@ -59,7 +57,7 @@ impl DiskMap {
                 .iter()
                 .try_for_each(|(key, value)| self.put(key, value));
         }
-        // The last value of a key counts, and a table takes each key once.
+        // Keep only the last value of each key, since a table cannot hold duplicates.
         rows.reverse();
         rows.sort_by(|one, other| one.0.cmp(&other.0));
         rows.dedup_by(|next, first| next.0 == first.0);
@@ -70,12 +68,11 @@ impl DiskMap {
             .map_err(failed)
     }
 
-    /// Removes a key.
     pub fn remove(&self, key: &[u8]) -> io::Result<()> {
         self.rows.remove(key).map_err(failed)
     }
 
-    /// The keys from `from` to before `to` with their values, as they are now: later changes do not show.
+    /// Returns the entries in `[from, to)` from a snapshot.
     pub fn range(
         &self,
         from: &[u8],
@@ -91,7 +88,7 @@ impl DiskMap {
         })
     }
 
-    /// Makes all changes survive the end of the process.
+    /// Makes all changes survive a process crash.
     pub fn flush(&self) -> io::Result<()> {
         self.db.persist(PersistMode::Buffer).map_err(failed)
     }
@@ -115,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_that_are_put_together_keep_their_place_among_other_writes() {
+    fn bulk_insert_overrides_earlier_writes_but_not_later_ones() {
         for count in [3, 2 * ROWS_OF_TABLE] {
             let dir = tempfile::tempdir().unwrap();
             let map = DiskMap::open(dir.path()).unwrap();

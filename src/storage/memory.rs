@@ -1,8 +1,8 @@
-//! A store in memory with a disk's faults, for simulation and tests.
+//! An in-memory store with injectable disk faults, for simulation and tests.
 //!
-//! It keeps two states, what was written and what a power cut would leave, and the batches between them. A crash loses
-//! whole batches off the end of those, never part of one. The mark is synced when it is set, as on disk. Everything can
-//! be done to it from outside while others hold it: fail its writes, rot a row, wipe it, put back an older disk.
+//! The store keeps the current state, the synced state, and the batches between the two. A crash loses a suffix of these batches,
+//! never part of one. The `MARK` file is synced when set, as on disk. While the store is in use, a test can fail its writes,
+//! corrupt a row, wipe it or restore a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::{Bound, Range};
@@ -26,7 +26,7 @@ pub struct MemoryStore {
     blobs: MemoryBlobs,
 }
 
-/// Finished blobs. They and their removal survive a power cut at once.
+/// Finished blobs. Their creation and removal are durable immediately.
 #[derive(Debug, Clone, Default)]
 struct MemoryBlobs(Arc<Mutex<BTreeMap<u64, Bytes>>>);
 
@@ -36,7 +36,7 @@ struct MemoryBlobWriter {
     bytes: Vec<u8>,
 }
 
-/// What a disk looked like once: rows, blobs and mark.
+/// A snapshot of a disk: rows, blobs and `MARK` file.
 #[derive(Debug, Clone, Default)]
 pub struct DiskImage {
     rows: Rows,
@@ -46,14 +46,14 @@ pub struct DiskImage {
 
 type Rows = [BTreeMap<Bytes, Bytes>; Space::ALL.len()];
 
-/// What would be there after a power cut, and what would not.
+/// The synced state of the disk, and the unsynced batches after it.
 #[derive(Debug, Default)]
 struct Disk {
     synced: Rows,
     tail: Vec<Batch>,
     mark: Option<Bytes>,
     fingerprint: u128,
-    /// How often its machine went down.
+    /// The number of simulated reboots.
     boots: u64,
     batches: u64,
     syncs: u64,
@@ -67,24 +67,23 @@ struct Faults {
 }
 
 impl MemoryStore {
-    /// An empty store.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Batches that a power cut would lose.
+    /// Returns the number of batches that a power cut could lose.
     pub fn unsynced(&self) -> usize {
         self.disk.lock().tail.len()
     }
 
-    /// Batches written and syncs done, ever.
+    /// Returns the total numbers of batches written and of syncs.
     pub fn counts(&self) -> (u64, u64) {
         let disk = self.disk.lock();
         (disk.batches, disk.syncs)
     }
 
-    /// A power cut: of the batches since the last sync the first `keep` survive. Rows that rotted stay rotten, failing
-    /// writes go on failing. The end of a process alone loses nothing: for that, do nothing.
+    /// Simulates a power cut in which the first `keep` unsynced batches survive. Injected faults persist. A process crash loses
+    /// nothing and needs no call.
     pub fn crash(&self, keep: usize) {
         let mut disk = self.disk.lock();
         let mut tail = std::mem::take(&mut disk.tail);
@@ -95,17 +94,17 @@ impl MemoryStore {
         *self.rows.write() = Arc::new(disk.synced.clone());
     }
 
-    /// From now on every write, sync and mark fails, as on a full or broken disk. Reads go on.
+    /// Makes all writes and syncs fail, as on a full or broken disk. Reads still succeed.
     pub fn fail_writes(&self, reason: &str) {
         self.faults.write().writes_fail = Some(reason.into());
     }
 
-    /// Writes succeed again.
+    /// Makes writes succeed again.
     pub fn heal(&self) {
         self.faults.write().writes_fail = None;
     }
 
-    /// Reading this row fails until it is written again: as a block that does not match its checksum.
+    /// Simulates a checksum mismatch: reads of this row fail until it is rewritten.
     pub fn rot(&self, space: Space, key: &[u8]) {
         self.faults
             .write()
@@ -113,12 +112,12 @@ impl MemoryStore {
             .insert((space, Bytes::copy_from_slice(key)));
     }
 
-    /// Reading the mark fails until it is set again.
+    /// Makes reads of the `MARK` file fail until it is rewritten.
     pub fn rot_mark(&self) {
         self.faults.write().mark_rotten = true;
     }
 
-    /// An empty disk in place of this one: rows, mark and faults gone, fingerprint another.
+    /// Simulates a disk replacement: clears all data and faults, and changes the fingerprint.
     pub fn wipe(&self) {
         self.put_back(DiskImage::default());
         *self.faults.write() = Faults::default();
@@ -126,7 +125,7 @@ impl MemoryStore {
         disk.fingerprint = disk.fingerprint.wrapping_add(1);
     }
 
-    /// What is on the disk now, to be put back later.
+    /// Takes a snapshot for `restore`.
     pub fn snapshot(&self) -> DiskImage {
         let mark = self.disk.lock().mark.clone();
         DiskImage {
@@ -136,8 +135,8 @@ impl MemoryStore {
         }
     }
 
-    /// An older disk: rows as they were and, `with_mark`, the mark too. Without it the mark is newer than the rows, which
-    /// is how a node notices.
+    /// Restores the rows from a snapshot, and the `MARK` file too if `with_mark`. A `MARK` file that is newer than the rows lets
+    /// a node detect the rollback.
     pub fn restore(&self, snapshot: &DiskImage, with_mark: bool) {
         let mark = if with_mark {
             snapshot.mark.clone()
@@ -155,7 +154,7 @@ impl MemoryStore {
         self.disk.lock().fingerprint = fingerprint.0;
     }
 
-    /// Its machine has gone down and up again; nothing is lost.
+    /// Simulates a reboot without data loss.
     pub fn reboot(&self) {
         let mut disk = self.disk.lock();
         disk.boots = disk.boots.saturating_add(1);
@@ -370,7 +369,7 @@ fn of(rows: &Rows, space: Space) -> &BTreeMap<Bytes, Bytes> {
     &rows[space as usize]
 }
 
-/// Rows of `[from, to)`; an empty `to` means no upper end.
+/// Returns the rows in `[from, to)`. An empty `to` means no upper bound.
 fn between<'a>(
     rows: &'a Rows,
     space: Space,
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loses_whole_batches_off_the_unsynced_end() {
+    fn power_cut_loses_only_whole_batches_from_the_unsynced_tail() {
         for (keep, left) in [(0, 1), (1, 2), (2, 3), (9, 3)] {
             let store = MemoryStore::new();
             store.write(put("a", "1"), Durability::Synced).unwrap();
@@ -430,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_synced_write_syncs_what_came_before_it() {
+    fn synced_write_also_syncs_earlier_writes() {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Buffered).unwrap();
         store.write(put("b", "2"), Durability::Synced).unwrap();
@@ -443,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sick_disk_fails_writes_and_goes_on_reading_until_healed() {
+    fn injected_write_failure_leaves_the_store_read_only_until_cleared() {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Buffered).unwrap();
         store.fail_writes("no space left");
@@ -459,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotten_row_is_an_error_until_it_is_written_again() {
+    fn reading_a_corrupt_row_fails_until_it_is_rewritten() {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Synced).unwrap();
         store.rot(Space::Data, b"a");
@@ -477,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_disk_may_have_the_newer_mark() {
+    fn restoring_a_snapshot_rolls_back_the_mark_file_only_on_request() {
         let store = MemoryStore::new();
         store.write(put("a", "1"), Durability::Synced).unwrap();
         store.set_mark(b"1").unwrap();
@@ -494,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_disk_is_another_disk() {
+    fn wipe_clears_data_and_faults_and_changes_the_fingerprint() {
         let store = MemoryStore::new();
         let before = store.fingerprint();
         store.write(put("a", "1"), Durability::Synced).unwrap();

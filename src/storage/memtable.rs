@@ -1,19 +1,19 @@
-//! The memtable: rows that are in the write-ahead log and not yet in sorted tables, in order.
+//! The memtable: a sorted index of the rows that are in the WAL but not yet in tables.
 //!
-//! One [`Memtable`] belongs to one segment. A row is a slice of the frame that went to the write-ahead log: nothing is copied and
-//! memory is bounded by the segment's size, also when one row is written again and again.
+//! Each [`Memtable`] belongs to one WAL segment. Rows are slices of the WAL frames, so nothing is copied, and memory is bounded
+//! by the segment size even if one row is overwritten repeatedly.
 //!
 //! ```text
-//! groups ── up to 128 leaves each ── up to 32 rows each; at every level eight bytes of each key as a number
+//! root ─▶ groups of up to 128 leaves ─▶ leaves of up to 32 rows; every node keeps an 8-byte abbreviation of each key
 //! ```
 //!
-//! A B+ tree of fixed height, so that a search touches three short arrays of numbers and no key but those that begin
-//! alike: 0.2 to 0.4 µs for one of half a million rows, where an ordered map of keys waits for memory a dozen times.
-//! Groups and leaves are shared by reference count: a reader takes the groups of its range (hundreds, where a collection has
-//! half a million rows) and reads them at leisure, and a writer that comes by meanwhile copies the group's list and the leaf.
-//! So a range is one state of the rows, costs little more than what is read of it, and nobody waits for its end.
+//! The memtable is a B+ tree of fixed height. A search reads three short integer arrays, and full keys only on ties: 0.2 to 0.4
+//! µs among 500,000 rows, where an ordered map takes a dozen cache misses. Groups and leaves are reference-counted and copied on
+//! write. A reader clones the group pointers of its range (hundreds for 500,000 rows), which gives it a cheap snapshot that never
+//! blocks writers.
 //!
-//! Order does not wait for the flush, or any `SCAN`, sync or sweep would have to sort a whole segment first. See `disk/sorting.rs`.
+//! Rows are sorted as they arrive rather than at flush time; otherwise every range scan would first have to sort a whole segment.
+//! See `disk/sorting.rs`.
 
 mod branch;
 mod guide;
@@ -32,13 +32,13 @@ use guide::Neighbours;
 use leaf::Leaf;
 pub(super) use rows::{RowCursor, Rows};
 
-/// Most leaves of a group.
+/// The maximum number of leaves in a group.
 const GROUP_LEAVES: usize = 128;
 
 /// Rows that are prefetched together.
 const AT_ONCE: usize = 16;
 
-/// A row set or removed: key and value behind each other, as in the write-ahead log.
+/// A row or tombstone. The value directly follows the key, as in the WAL.
 #[derive(Debug, Clone)]
 pub(super) struct Row {
     bytes: Bytes,
@@ -46,24 +46,24 @@ pub(super) struct Row {
     removed: bool,
 }
 
-/// The rows of one write-ahead log segment, sorted by space and key.
+/// The rows of one WAL segment, sorted by keyspace and key.
 #[derive(Debug, Default)]
 pub(super) struct Memtable {
     spaces: [Index; Space::ALL.len()],
 }
 
-/// The rows of one space.
+/// The B+ tree of one keyspace.
 #[derive(Debug, Clone, Default)]
 struct Index {
     groups: Branch<Group>,
     rows: usize,
 }
 
-/// Neighbouring leaves.
+/// An inner node whose children are leaves.
 type Group = Branch<Leaf>;
 
 impl Row {
-    /// A row whose first `key_len` bytes are its key.
+    /// Creates a row whose first `key_len` bytes are the key.
     pub fn new(bytes: Bytes, key_len: u16, removed: bool) -> Row {
         Row {
             bytes,
@@ -72,20 +72,19 @@ impl Row {
         }
     }
 
-    /// Its key.
     pub fn key(&self) -> &[u8] {
         self.bytes
             .get(..usize::from(self.key_len))
             .unwrap_or_default()
     }
 
-    /// Its key, sharing the frame's memory.
+    /// Returns the key without copying it.
     pub fn key_bytes(&self) -> Bytes {
         self.bytes
             .slice(..usize::from(self.key_len).min(self.bytes.len()))
     }
 
-    /// Its value, sharing the frame's memory; none if the row is removed.
+    /// Returns the value without copying it; `None` for a tombstone.
     pub fn value(&self) -> Option<Bytes> {
         (!self.removed).then(|| {
             self.bytes
@@ -95,15 +94,15 @@ impl Row {
 }
 
 impl Memtable {
-    /// Sets or removes a row.
+    /// Inserts a row or tombstone.
     pub fn put(&mut self, space: Space, row: Row) {
         if let Some(index) = self.spaces.get_mut(space as usize) {
             index.put(row);
         }
     }
 
-    /// Sets or removes rows, in order. Prefetches the neighbours of all rows first: parallel memory
-    /// loads cost little more than one, and each row alone would wait for three in sequence.
+    /// Inserts rows or tombstones in order. Prefetches their leaves in batches, since parallel memory loads cost little more than
+    /// one and each insert would otherwise take three sequential cache misses.
     pub fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
         let mut rows = rows.into_iter();
         loop {
@@ -119,7 +118,7 @@ impl Memtable {
         }
     }
 
-    /// Whether the first and the last are of one leaf, as neighbours in a collection are: then one look is enough.
+    /// Returns whether the first and last row belong in the same leaf, in which case prefetching is unnecessary.
     fn lie_together(&self, rows: &[(Space, Row)]) -> bool {
         let leaf =
             |(space, row): &(Space, Row)| self.index(*space)?.leaf(row.key()).map(Arc::as_ptr);
@@ -135,7 +134,7 @@ impl Memtable {
             .iter()
             .filter_map(|(space, row)| Some((self.index(*space)?.leaf(row.key())?, row)))
             .collect();
-        // Whether a reader shares it stands on a line of its own.
+        // Also prefetch the reference count, which is on a separate cache line.
         black_box(leaves.iter().fold(0, |seen, (leaf, _)| {
             seen ^ leaf.touch() ^ Arc::strong_count(leaf) as u64
         }));
@@ -146,25 +145,25 @@ impl Memtable {
         );
     }
 
-    /// What is known of a row; none if another memtable or the tables have to be asked.
+    /// Looks up a row or tombstone. `None` means that older memtables or the tables must be searched.
     pub fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
         self.index(space)?.get(key)
     }
 
-    /// The rows of `[from, to)` as they are now; an empty `to` means no upper end.
+    /// Returns a snapshot of the rows in `[from, to)`. An empty `to` means no upper bound.
     pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
         self.index(space)
             .map_or_else(Rows::default, |index| index.range(from, to))
     }
 
-    /// The rows of one space as they are now, whatever is written later.
+    /// Returns a snapshot of one keyspace.
     pub fn copy_of(&self, space: Space) -> Memtable {
         let mut copy = Memtable::default();
         copy.spaces[space as usize] = self.spaces[space as usize].clone();
         copy
     }
 
-    /// How many rows it has of a space.
+    /// Returns the number of entries in a keyspace.
     pub fn rows(&self, space: Space) -> usize {
         self.index(space).map_or(0, |index| index.rows)
     }
@@ -200,7 +199,7 @@ impl Index {
         leaf.row(leaf.search(key).ok()?)
     }
 
-    /// The leaf in which `key` is, or would be.
+    /// Returns the leaf that contains, or would contain, `key`.
     fn leaf(&self, key: &[u8]) -> Option<&Arc<Leaf>> {
         let group = self.groups.part(self.groups.seek(key))?;
         group.part(group.seek(key))
@@ -214,7 +213,8 @@ impl Index {
     }
 }
 
-/// Puts a row into a group. If it is new: where it is in its leaf, and 0 only if it is the first of the group.
+/// Inserts a row into a group of leaves. Returns `None` if it replaced a row, and `Some(0)` only if it became the group's first
+/// row.
 fn put_into(group: &mut Group, row: Row) -> Option<usize> {
     let at = group.seek(row.key());
     let leaf = group.part_mut(at)?;

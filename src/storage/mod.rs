@@ -1,24 +1,21 @@
-//! Where rows are kept: ordered bytes under ordered bytes, in a few spaces, written in atomic batches.
+//! The storage engine: ordered byte keys and values in a few keyspaces, written in atomic batches.
 //!
-//! The way of a write: a caller hands its changes to the [`Committer`], which gathers what many callers bring into one
-//! batch, writes it with one [`Store::write`] and wakes them. The way of a read: straight to the [`Store`]. There are two
-//! stores, [`DiskStore`] on disk and [`MemoryStore`] for simulation, and one suite that both must pass.
-//! [`HashTree`] is the digest of a region's rows that replicas compare; it lives in memory and is rebuilt by a
-//! [`Store::visit`].
+//! Writes go through the [`Committer`], which combines the changes of many callers into one [`Store::write`] and then wakes them.
+//! Reads go directly to the [`Store`]. [`DiskStore`] and the simulator's [`MemoryStore`] pass the same test suite. [`HashTree`]
+//! is the Merkle tree of a region that replicas compare; it is kept in memory and rebuilt with [`Store::visit`].
 //!
-//! What survives what, on disk:
+//! Durability of the on-disk store:
 //!
-//! | | the end of the process | of the machine |
+//! | | process crash | power failure |
 //! |---|---|---|
-//! | a write that returned, buffered | yes | if a sync came after it |
-//! | a write that returned, synced; what a sync covers | yes | yes |
-//! | a write that failed | to be seen at reopening: whole or not at all | the same |
-//! | damage to what survived | found when it is read, by checksums; in the write-ahead log, when the store is opened | the same |
+//! | a completed buffered write | survives | survives if a sync followed it |
+//! | a completed synced write, or one covered by a sync | survives | survives |
+//! | a failed write | fully present or absent after reopening | the same |
+//! | corruption | detected by checksum on read; in the WAL, on open | the same |
 //!
-//! Deliberately absent: what a row means (cells, clocks, Redis types), when rows may go (causality decides), clocks, and
-//! threads but the one that flushes rows from the write-ahead log into tables (callers lend theirs to [`Committer::run`] and
-//! [`Committer::run_sync`]). Nothing here is async except waiting for a ticket. A buffered write into a store that
-//! [`is ready`](Store::is_ready), and a point read, may be done by a thread that serves sockets; nothing else.
+//! This module does not interpret rows (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
+//! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync`]. Only waiting for a commit is async. A
+//! network thread may do point reads, and buffered writes while the store [`is ready`](Store::is_ready), but no other operations.
 
 pub mod aside;
 pub mod backup;
@@ -63,27 +60,27 @@ pub use tree::HashTree;
 
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 
-/// A key that no row may have, in any space: the store's own, for housekeeping.
+/// A key reserved in every keyspace for the store's own metadata.
 pub const RESERVED_KEY: [u8; 16] = [0xff; 16];
 
-/// A family of rows with an order of its own. Names and order are part of the format on disk: append only.
+/// An independently sorted keyspace. Names and numbers are part of the on-disk format, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Space {
-    /// Rows of clients.
+    /// User data.
     Data = 0,
-    /// What this node knows about whole regions, and the log of what their clocks gained.
+    /// Per-region metadata, and the log of clock updates.
     Clocks = 1,
-    /// Deltas kept for owners that are away.
+    /// Writes kept for unreachable owners (hinted handoff).
     Hints = 2,
-    /// The node's own affairs: identity, members, layouts.
+    /// Node metadata: identity, members and layouts.
     Node = 3,
     /// The bytes of large values.
     Pages = 4,
 }
 
 impl Space {
-    /// Every space, in order of its number.
+    /// All keyspaces in numeric order.
     pub const ALL: [Space; 5] = [
         Space::Data,
         Space::Clocks,
@@ -92,7 +89,7 @@ impl Space {
         Space::Pages,
     ];
 
-    /// The space's name on disk.
+    /// Returns the keyspace's name on disk.
     pub fn name(self) -> &'static str {
         match self {
             Space::Data => "data",
@@ -104,10 +101,9 @@ impl Space {
     }
 }
 
-/// One row set or removed.
+/// A write or deletion of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Where the row lives.
     pub space: Space,
     /// The row's key, at most [`MAX_ROW_KEY_BYTES`], not empty, not [`RESERVED_KEY`].
     pub key: Bytes,
@@ -116,7 +112,6 @@ pub struct Change {
 }
 
 impl Change {
-    /// Sets a row.
     pub fn put(space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Change {
             space,
@@ -125,7 +120,7 @@ impl Change {
         }
     }
 
-    /// Removes a row, whether it is there or not.
+    /// Creates a deletion. The row need not exist.
     pub fn remove(space: Space, key: impl Into<Bytes>) -> Self {
         Change {
             space,
@@ -134,14 +129,14 @@ impl Change {
         }
     }
 
-    /// Key and value, in bytes.
+    /// Returns the size of the key and value in bytes.
     pub fn weight(&self) -> usize {
         self.key
             .len()
             .saturating_add(self.value.as_ref().map_or(0, Bytes::len))
     }
 
-    /// Refuses what no store can hold, before anything of its batch is written.
+    /// Validates the key and the value's size. Stores call this before writing any part of a batch.
     pub fn check(&self) -> Result<(), StoreError> {
         check_key(&self.key)?;
         match &self.value {
@@ -153,46 +148,45 @@ impl Change {
     }
 }
 
-/// Changes that are stored together or not at all. Of several changes of one row the last counts.
+/// Changes that are stored atomically. The last change to a row wins.
 pub type Batch = Vec<Change>;
 
-/// What a batch has survived when its write returns.
+/// The durability of a batch when its write returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// The end of the process, not of the machine.
+    /// The batch survives a process crash, but not necessarily a power failure.
     Buffered,
-    /// The end of the machine.
+    /// The batch survives a power failure.
     Synced,
 }
 
-/// Why a store did not do as told. Cheap to clone, since one failure answers many waiters.
+/// A storage error. Cheap to clone, since one failure is returned to many waiters.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The row key is empty or longer than [`MAX_ROW_KEY_BYTES`]. Nothing was written; the store is well.
+    /// The key is empty or longer than [`MAX_ROW_KEY_BYTES`]. Nothing was written, and the store remains usable.
     #[error("a row key of {0} bytes: not between 1 and {MAX_ROW_KEY_BYTES}")]
     KeyLength(usize),
-    /// The row key is [`RESERVED_KEY`]. Nothing was written; the store is well.
+    /// The key is [`RESERVED_KEY`]. Nothing was written, and the store remains usable.
     #[error("a row key of 16 bytes 0xff is reserved")]
     KeyReserved,
-    /// The value is longer than 4 GiB. Nothing was written; the store is well.
+    /// The value exceeds 4 GiB. Nothing was written, and the store remains usable.
     #[error("a row of {0} bytes is too long")]
     ValueTooLong(usize),
-    /// A blob or a staged batch could not be written. Nothing is stored of it; the store is well.
+    /// A blob or staged batch could not be written. None of it is stored, and the store remains usable.
     #[error("{0}")]
     NoSpace(Arc<str>),
-    /// A write or sync failed. Whether that batch is there will be known after reopening; until then every write fails
-    /// at once and reads go on.
+    /// A write or sync failed. Until the store is reopened, it is read-only and the outcome of that batch is unknown.
     #[error("the store takes no more writes: {0}")]
     Failed(Arc<str>),
     /// Stored bytes could not be read or do not match their checksum. Other rows may well be readable.
     #[error("stored data cannot be read: {0}")]
     Damaged(Arc<str>),
-    /// Stored bytes are out of reach, as when the process may open no more files.
+    /// Stored data is temporarily inaccessible, for example because the process is out of file descriptors.
     #[error("stored data cannot be read: {0}")]
     Unreachable(Arc<str>),
 }
 
-/// What a store occupies and does, for metrics. A number the engine does not have is 0.
+/// A store's resource usage and activity, for metrics. Unsupported fields are 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreUsage {
     /// Bytes on disk, write-ahead log segments included.
@@ -201,15 +195,15 @@ pub struct StoreUsage {
     pub wal_bytes: u64,
     /// Segments of the write-ahead log.
     pub wal_segments: u64,
-    /// Bytes of rows in memory that are not in sorted tables yet (the write-ahead log has them too), without their index.
+    /// The size of the unflushed rows in memtables, excluding their index.
     pub memtable_bytes: u64,
-    /// Full segments whose rows wait to be written into tables.
+    /// The number of sealed WAL segments that await flushing.
     pub flushes_pending: u64,
     /// Sorted files on disk.
     pub tables: u64,
-    /// Room that the next merge of tables, or a move of rows, will take until it deletes what it has rewritten.
+    /// The temporary disk space that the next compaction needs before it deletes its input.
     pub merge_bytes: u64,
-    /// So many tables wait for room to be merged that writes would soon have to wait too: take in no more.
+    /// Compaction is so far behind for lack of disk space that writes will soon block. Callers should refuse new writes.
     pub is_congested: bool,
     /// Compactions running now.
     pub compactions_running: u64,
@@ -219,16 +213,16 @@ pub struct StoreUsage {
     pub compaction_micros: u64,
     /// Bytes in the block cache.
     pub cache_bytes: u64,
-    /// Most bytes the block cache may take.
+    /// The capacity of the block cache.
     pub cache_limit_bytes: u64,
 }
 
-/// Ordered rows of bytes.
+/// An ordered key-value store.
 ///
-/// Keys sort as bytes. A batch is atomic over spaces, also against crashes and against one `range` or `visit`; two calls
-/// may see two states. All methods may block on a disk.
+/// Keys sort bytewise. A batch is atomic across keyspaces, both in a crash and for a single `range` or `visit` call. Separate
+/// calls may see different states. All methods may block on disk I/O.
 pub trait Store: Send + Sync + 'static {
-    /// One row. What is returned may share the memory of a larger block: copy what lives long.
+    /// Reads one row. The value may pin a larger buffer, so copy it before keeping it for long.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Calls `visit` with each row of `[from, to)` in key order until it breaks, without an allocation per row where the
@@ -241,7 +235,7 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError>;
 
-    /// Rows of `[from, to)` in key order, at most `limit`. An empty `to` means no upper end.
+    /// Returns up to `limit` rows of `[from, to)` in key order. An empty `to` means no upper bound.
     fn range(
         &self,
         space: Space,
@@ -250,7 +244,7 @@ pub trait Store: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The last `limit` rows of `[from, to)`, descending.
+    /// Returns the last `limit` rows of `[from, to)` in descending order.
     fn range_back(
         &self,
         space: Space,
@@ -259,8 +253,7 @@ pub trait Store: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// All rows of `[from, to)` as they are now, whatever is written while they are read. What it holds on to stays on disk
-    /// until it is dropped.
+    /// Iterates over a snapshot of `[from, to)`. The iterator pins its data on disk until it is dropped.
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
         match self.range(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),
@@ -276,23 +269,22 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Writes a batch. A change that [`Change::check`] refuses means that nothing was written.
+    /// Writes a batch atomically. Nothing is written if any change fails [`Change::check`].
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
-    /// All rows of a space as they are now, for reading them in any order. What it holds on to stays on disk until it is
-    /// dropped.
+    /// Takes a snapshot of a keyspace for random access. The snapshot pins its data on disk until it is dropped.
     fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
         let rows = self.range(space, b"", b"", usize::MAX)?;
         Ok(Arc::new(rows.into_iter().collect::<BTreeMap<_, _>>()))
     }
 
-    /// Does in the caller's thread all that takes long of writing a large batch, without holding up other writers.
+    /// Does the slow part of writing a large batch on the caller's thread, without blocking other writers.
     fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
         batch.iter().try_for_each(Change::check)?;
         Ok(Staged(staged::Stage::Plain(batch)))
     }
 
-    /// Writes what this store has staged and then `batch`, together or not at all.
+    /// Atomically writes a batch prepared by this store's `stage`, followed by `batch`.
     fn write_staged(
         &self,
         staged: Staged,
@@ -305,56 +297,52 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Where bytes are kept that are too many for a row.
+    /// Returns the storage for values that are too large for a row.
     fn blobs(&self) -> Arc<dyn Blobs>;
 
-    /// The register in which it notes what it cannot read. A store without files notes nothing.
+    /// Returns the registry of corrupt data. It is always empty for a store without files.
     fn damage(&self) -> Arc<Damage> {
         Arc::default()
     }
 
-    /// Has the rows of the write-ahead log written into tables, although their segment is not full.
+    /// Starts flushing the current WAL segment to tables even though it is not full.
     fn begin_flush(&self) {}
 
-    /// Whether a buffered write would be taken in at once, without waiting for room: then it may be done by a thread that
-    /// serves others.
+    /// Returns whether a buffered write would proceed without waiting for a flush, and may thus run on a network thread.
     fn is_ready(&self) -> bool {
         true
     }
 
-    /// Makes every batch whose write has returned survive the machine.
+    /// Makes all completed writes survive a power failure.
     fn sync(&self) -> Result<(), StoreError>;
 
-    /// The durable mark: one small value outside of the database, by which a node recognises that its database lost
-    /// something that it once had. `None` if none was ever set.
+    /// Reads the `MARK` file: a small durable value outside the database, by which a node detects that the database lost data.
+    /// `None` if it was never set.
     fn mark(&self) -> Result<Option<Bytes>, StoreError>;
 
-    /// Replaces the mark, atomically and synced.
+    /// Replaces the `MARK` file atomically and durably.
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError>;
 
-    /// Which disk of which machine this is: rule 6 (amnesia).
+    /// Returns an identifier of the machine and disk that hold the store: see rule 6 (amnesia).
     fn fingerprint(&self) -> Fingerprint;
 
-    /// Which boot of the machine this is: what was written and not synced outlives a process only within one. 0 if it is
-    /// not known.
+    /// Returns the machine's boot id, or 0 if unknown. Unsynced writes are certain to survive a process restart only within the
+    /// same boot.
     fn boot_id(&self) -> u128 {
         0
     }
 
-    /// What the store occupies and does.
     fn usage(&self) -> StoreUsage;
 
-    /// Housekeeping off the way of reads and writes, to be called every second or so, also on an idle node. Reports a
-    /// failure that happened in the background.
+    /// Performs periodic maintenance and reports background failures. Call it about once a second, even on an idle node.
     fn tend(&self) -> Result<(), StoreError>;
 }
 
-/// The rows of one space at one moment.
+/// A read-only snapshot of one keyspace.
 pub trait Frozen: Send + Sync {
-    /// One row.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// The rows of `[from, to)` in key order.
+    /// Returns the rows of `[from, to)` in key order.
     fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 }
 
@@ -370,13 +358,13 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
     }
 }
 
-/// Rows in order, read when they are asked for.
+/// A lazy iterator over sorted rows.
 pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
 
-/// What [`Store::visit`] calls with a key and a value.
+/// The callback of [`Store::visit`], which receives a key and a value.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Refuses keys that no store can hold.
+/// Rejects empty, oversized and reserved keys.
 fn check_key(key: &[u8]) -> Result<(), StoreError> {
     if key.is_empty() || key.len() > MAX_ROW_KEY_BYTES {
         return Err(StoreError::KeyLength(key.len()));

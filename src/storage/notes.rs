@@ -1,15 +1,15 @@
-//! The log of notes: one row per batch that had any, in [`Space::Clocks`].
+//! The clock log: one row in [`Space::Clocks`] for each batch that has notes. A note is an update to a region's clock.
 //!
-//! What the clocks of many regions gained in one batch is one insert instead of one per region. The layer above writes
-//! whole clocks now and then and drops the log rows they cover; at start it reads the clocks and replays the rest.
+//! Logging a batch's clock updates takes one insert instead of one per region. The replica periodically checkpoints complete
+//! clocks and deletes the log rows that they cover. At startup it loads the clocks and replays the remaining log.
 //!
 //! ```text
-//! 'L'                    → u64 be: the first batch whose notes are kept
-//! 'L' ++ batch (u64 be)  → notes, one after the other, in order of submission
+//! 'L'                    → u64 be: the number of the oldest batch in the log
+//! 'L' ++ batch (u64 be)  → the batch's clock updates, concatenated in submission order
 //! ```
 //!
-//! Numbers are dense: only batches with notes take one. So what to drop is counted, not searched, and the row of the
-//! first batch keeps the numbers going when all others are dropped.
+//! Batch numbers are consecutive, since only batches with clock updates get one, so truncating the log needs no scan. The `'L'`
+//! row preserves the numbering when the log is empty.
 
 use std::ops::ControlFlow;
 
@@ -18,10 +18,10 @@ use bytes::Bytes;
 use super::{Change, Space, Store, StoreError};
 
 const PREFIX: u8 = b'L';
-/// The key after every log row's.
+/// The exclusive upper bound of the log's keys.
 const END: [u8; 1] = [PREFIX + 1];
 
-/// Calls `each` with the number and notes of every batch that is kept, oldest first.
+/// Calls `each` with the number and clock updates of every batch in the log, oldest first.
 pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Result<(), StoreError> {
     store.visit(Space::Clocks, &[PREFIX, 0], &END, &mut |key, notes| {
         if let Some(batch) = batch_of(key) {
@@ -31,7 +31,7 @@ pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Resu
     })
 }
 
-/// The first batch whose notes are kept, and the number of the next one.
+/// Returns the numbers of the oldest batch in the log and of the next batch to be written.
 pub(super) fn bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     let first = match store.get(Space::Clocks, &[PREFIX])? {
         Some(raw) => number(&raw)
@@ -46,12 +46,12 @@ pub(super) fn bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     Ok((first, next))
 }
 
-/// The row of a batch.
+/// Builds the log row for a batch's clock updates.
 pub(super) fn row(batch: u64, notes: Bytes) -> Change {
     Change::put(Space::Clocks, key_of(batch).to_vec(), notes)
 }
 
-/// Drops the rows of batches `[first, until)`.
+/// Returns the changes that delete batches `[first, until)` from the log.
 pub(super) fn drop_rows(first: u64, until: u64) -> impl Iterator<Item = Change> {
     let beginning = Change::put(Space::Clocks, vec![PREFIX], until.to_be_bytes().to_vec());
     let rows = (first..until).map(|batch| Change::remove(Space::Clocks, key_of(batch).to_vec()));

@@ -1,4 +1,4 @@
-//! What a segment of the write-ahead log looks like, and reading it back.
+//! The file format of WAL segments.
 //!
 //! ```text
 //! segment  magic 8 · version 4 · number 8 · salt 8 · boot 16 · xxh3 8    then frames
@@ -6,10 +6,9 @@
 //! row      space, and the highest bit if removed 1 · key length 2 · value length 4 · key · value
 //! ```
 //!
-//! Numbers are big-endian. A frame's checksum covers everything behind it and is keyed with the segment's salt, which is
-//! random: no client can put into a value what a search for frames would take for one. Sequence numbers are dense over
-//! all segments. `synced` is the last frame that had reached the disk when this one was written: by that a reader knows
-//! which missing frames a power cut may have taken, and which it may not.
+//! Integers are big-endian. A frame's checksum covers the rest of the frame and is seeded with the segment's random salt, so a
+//! client cannot forge a frame inside a value. Sequence numbers are consecutive across segments. `synced` is the last frame that
+//! was durable when this frame was written; recovery uses it to decide whether a power cut can explain a missing frame.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use memchr::memmem;
@@ -29,38 +28,37 @@ pub(super) const HEADER_BYTES: usize = 52;
 /// Bytes of a frame before its rows.
 pub(super) const FRAME_BYTES: usize = 36;
 
-/// Bytes of a row beside key and value.
+/// The size of a row's header.
 pub(super) const ROW_BYTES: usize = 7;
 
 const CHECKSUM_BYTES: usize = 8;
 const REMOVED: u8 = 0x80;
 
-/// How a segment begins.
+/// The header of a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    /// The segment's place in the order of all.
+    /// The segment's number, which orders the segments.
     pub number: u64,
-    /// Keys the checksums of its frames.
+    /// The random seed of the segment's frame checksums.
     pub salt: u64,
-    /// Which run of the machine it was made in.
+    /// The machine's boot id when the segment was created.
     pub boot: u128,
 }
 
-/// A frame that checks.
+/// A WAL frame with a valid checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
-    /// Its number, dense over all segments.
+    /// The sequence number, consecutive across segments.
     pub sequence: u64,
-    /// The last frame that was on the disk when this one was written.
+    /// The sequence number of the last synced frame at the time this frame was written.
     pub synced: u64,
-    /// Its rows, encoded.
+    /// The encoded rows.
     pub rows: Bytes,
-    /// Bytes that it takes in the segment.
+    /// The frame's size in bytes, including its header.
     pub len: usize,
 }
 
 impl Header {
-    /// The header's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.put_slice(&SEGMENT_MAGIC);
@@ -72,7 +70,7 @@ impl Header {
         out
     }
 
-    /// Reads a segment's beginning.
+    /// Decodes and verifies a segment's header.
     pub fn read(segment: &Bytes) -> Decoded<Header> {
         let raw = segment.get(..HEADER_BYTES).ok_or(DecodeError::Truncated)?;
         let (body, sum) = raw.split_last_chunk().ok_or(DecodeError::Truncated)?;
@@ -93,7 +91,7 @@ impl Header {
     }
 }
 
-/// Bytes of the frame that holds `changes`.
+/// Returns the size of the frame that encodes `changes`.
 pub(super) fn frame_len(changes: &[Change]) -> usize {
     let rows = changes
         .iter()
@@ -101,7 +99,7 @@ pub(super) fn frame_len(changes: &[Change]) -> usize {
     rows.fold(FRAME_BYTES, usize::saturating_add)
 }
 
-/// Appends a frame to `out`, which is empty. The changes have been checked: keys and values fit their lengths.
+/// Encodes a frame into the empty buffer `out`. The caller has validated the key and value lengths.
 pub(super) fn put_frame(
     out: &mut BytesMut,
     salt: u64,
@@ -127,7 +125,7 @@ pub(super) fn put_frame(
     }
 }
 
-/// The frame at `at`, if a whole one is there.
+/// Decodes the frame at offset `at`, if it is complete and its checksum matches.
 pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
     let head = segment.get(at..at.checked_add(FRAME_BYTES)?)?;
     let mut reader = Reader::new(segment.slice_ref(head));
@@ -151,8 +149,8 @@ pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
     })
 }
 
-/// Whether the bytes from `at` on, which are no frame, are as long as the frame that was written there. An append that was
-/// interrupted leaves fewer.
+/// Returns whether the invalid data at offset `at` is a full-length but corrupt frame. An interrupted append leaves a shorter
+/// one.
 pub(super) fn is_spoiled_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
     let mut tail = segment.get(at..).unwrap_or_default().to_vec();
     let Some(rows) = tail.len().checked_sub(FRAME_BYTES) else {
@@ -161,15 +159,15 @@ pub(super) fn is_spoiled_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
     let actual = (rows as u64).to_be_bytes();
     let stated = &mut tail[CHECKSUM_BYTES + FRAME_MAGIC.len()..][..actual.len()];
     if *stated <= actual[..] {
-        // Zeros are what a power cut leaves of an append.
+        // An all-zero header indicates an append lost to a power cut, not corruption.
         return tail.iter().take(FRAME_BYTES).any(|byte| *byte != 0);
     }
-    // The length itself may be what is damaged.
+    // The length field itself may be corrupt, so retry with the actual length.
     stated.copy_from_slice(&actual);
     frame_at(&tail.into(), 0, salt).is_some()
 }
 
-/// The first whole frame at or behind `from`, wherever it begins.
+/// Searches for the first valid frame at any offset from `from` on.
 pub(super) fn find_frame(segment: &Bytes, from: usize, salt: u64) -> Option<(usize, Frame)> {
     let begin = from.checked_add(CHECKSUM_BYTES)?;
     memmem::find_iter(segment.get(begin..)?, &FRAME_MAGIC).find_map(|found| {
@@ -249,7 +247,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_frame_is_read_as_it_was_written_and_with_its_own_salt_only(changes in changes(), salt: u64, sequence: u64) {
+        fn frame_round_trips_and_is_rejected_with_a_different_salt(changes in changes(), salt: u64, sequence: u64) {
             let raw = encoded(salt, sequence, &changes);
             let frame = frame_at(&raw, 0, salt).unwrap();
             prop_assert_eq!((frame.sequence, frame.synced, frame.len), (sequence, 3, raw.len()));
@@ -258,7 +256,7 @@ mod tests {
         }
 
         #[test]
-        fn a_frame_is_found_behind_anything(before in prop::collection::vec(any::<u8>(), 0..60), changes in changes()) {
+        fn frame_search_skips_arbitrary_leading_bytes(before in prop::collection::vec(any::<u8>(), 0..60), changes in changes()) {
             let frame = encoded(7, 1, &changes);
             let raw = Bytes::from([&before[..], &frame].concat());
             let (at, found) = find_frame(&raw, 0, 7).unwrap();
@@ -267,7 +265,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_a_panic(raw: Vec<u8>) {
+        fn decoding_arbitrary_bytes_as_a_segment_does_not_panic(raw: Vec<u8>) {
             let raw = Bytes::from(raw);
             prop_assert!(Header::read(&raw).is_err());
             prop_assert_eq!(frame_at(&raw, 0, 0), None);
@@ -276,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_changed_in_any_byte_is_none() {
+    fn segment_header_with_any_corrupt_byte_is_rejected() {
         let header = Header {
             number: 7,
             salt: 8,

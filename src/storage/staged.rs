@@ -1,14 +1,15 @@
-//! Staged batches: those so large that writing them into the write-ahead log would hold up all other writers.
+//! Staged batches: batches so large that appending them to the WAL would stall other writers.
 //!
-//! The caller's thread sorts such a batch, writes it into a file beside the segments, syncs that and builds its memtable.
-//! The commit is then a small frame that names the file, at the beginning of a new segment:
+//! The caller's thread sorts the batch, writes and syncs it as a separate file in the WAL directory, and builds its memtable. The
+//! commit is then a small frame at the start of a new segment that refers to the file:
 //!
 //! ```text
-//! journal/staged-<number>    one frame, as in a segment, with the number for its salt
-//! the frame that commits it  first row: the reserved key of the space `node` → number (8 bytes)
+//! journal/staged-<number>    one WAL frame, whose checksum is seeded with the number
+//! the commit frame           first row: the reserved key of the `node` keyspace → number (8 bytes)
 //! ```
 //!
-//! The file goes with that segment. One that no frame names was never committed, and is deleted when the store is opened.
+//! A staged file is deleted with the segment that refers to it. An unreferenced file was never committed, and is deleted when the
+//! store is opened.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -22,16 +23,16 @@ use super::memtable::{Memtable, Row};
 use super::{Batch, Change, RESERVED_KEY, Space, segment};
 
 const PREFIX: &str = "staged-";
-/// Bytes that are written between two syncs, so that no single one holds up the file system for long.
+/// Bytes written between syncs, so that no single sync stalls the file system for long.
 const SYNCED_EVERY: usize = 8 << 20;
 
-/// A batch that [`Store::stage`](super::Store::stage) has prepared. Nothing of it is stored before it is written.
+/// A batch prepared by [`Store::stage`](super::Store::stage). It takes effect only when passed to `write_staged`.
 #[derive(Debug)]
 pub struct Staged(pub(super) Stage);
 
 #[derive(Debug)]
 pub(super) enum Stage {
-    /// Nothing was prepared.
+    /// The unchanged batch, for a store that needs no preparation.
     Plain(Batch),
     File(Box<StagedFile>),
 }
@@ -45,7 +46,7 @@ pub(super) struct StagedFile {
 }
 
 impl StagedFile {
-    /// Writes checked changes into a new file in `dir`.
+    /// Writes a validated batch to a new file in `dir`.
     pub fn write(dir: &Path, batch: Batch) -> io::Result<StagedFile> {
         let number = RandomState::new().hash_one(batch.len());
         let mut frame = BytesMut::with_capacity(segment::frame_len(&batch));
@@ -60,7 +61,7 @@ impl StagedFile {
             sync_dir(dir)
         });
         if let Err(error) = written {
-            // Otherwise it goes at the next opening.
+            // If this removal fails, the file is deleted when the store is next opened.
             let _ = fs::remove_file(&path);
             return Err(error);
         }
@@ -75,20 +76,20 @@ impl StagedFile {
         })
     }
 
-    /// The row that names the file in the frame that commits it.
+    /// Returns the WAL row that refers to this file and thereby commits it.
     pub fn mention(&self) -> Change {
         let key = Bytes::from_static(&RESERVED_KEY);
         Change::put(Space::Node, key, self.number.to_be_bytes().to_vec())
     }
 }
 
-/// The number of the file that a row of a frame names, if it names one.
+/// Returns the number of the staged file that a WAL row refers to, if any.
 pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
     let value = (space == Space::Node && row.key() == RESERVED_KEY).then(|| row.value())??;
     Some(u64::from_be_bytes(value[..].try_into().ok()?))
 }
 
-/// Puts the rows of a committed file into a memtable; answers its bytes.
+/// Loads a committed staged file into a memtable. Returns the file's size.
 pub(super) fn replay(dir: &Path, number: u64, memtable: &mut Memtable) -> io::Result<u64> {
     let raw = Bytes::from(fs::read(path_of(dir, number))?);
     let frame = segment::frame_at(&raw, 0, number).ok_or_else(|| {
@@ -99,7 +100,7 @@ pub(super) fn replay(dir: &Path, number: u64, memtable: &mut Memtable) -> io::Re
     Ok(raw.len() as u64)
 }
 
-/// The files in `dir` that are none of `committed`.
+/// Lists the staged files in `dir` that are not in `committed`.
 pub(super) fn others(dir: &Path, committed: &[u64]) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -1,4 +1,4 @@
-//! What every store must do, run on all; and a model that all must agree with.
+//! Conformance and model-based tests that every store implementation must pass.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -37,7 +37,7 @@ impl OnDisk {
         Self::with_segments(1 << 20)
     }
 
-    /// Rows are flushed into tables every few writes.
+    /// Creates a store that flushes to tables every few writes.
     fn of_small_segments() -> Self {
         Self::with_segments(300)
     }
@@ -90,22 +90,22 @@ macro_rules! all {
 }
 
 all![
-    a_row_is_what_was_last_put,
-    spaces_do_not_mix,
-    a_range_is_in_key_order_and_ends_before_its_end,
-    a_page_is_full_however_many_rows_were_removed,
-    visiting_stops_when_told,
-    what_no_store_can_hold_is_refused_whole,
-    the_longest_key_is_held,
-    bounds_longer_than_any_key_stand_between_keys,
-    of_several_changes_of_a_row_in_a_batch_the_last_counts,
-    the_mark_is_apart_from_the_rows,
-    everything_is_there_after_reopening,
-    the_fingerprint_stays,
-    tending_shows_in_no_row,
+    get_returns_the_last_written_value,
+    keyspaces_are_independent,
+    range_is_sorted_and_excludes_its_upper_bound,
+    deleted_rows_do_not_count_towards_the_range_limit,
+    visit_stops_when_the_callback_breaks,
+    invalid_key_rejects_the_whole_batch,
+    key_of_maximum_length_is_stored,
+    range_bounds_may_exceed_the_maximum_key_length,
+    last_change_to_a_row_in_a_batch_wins,
+    mark_file_is_stored_separately_from_rows,
+    all_data_survives_reopening,
+    store_fingerprint_survives_reopening,
+    periodic_maintenance_changes_no_rows,
 ];
 
-fn a_row_is_what_was_last_put(subject: &mut dyn Subject) {
+fn get_returns_the_last_written_value(subject: &mut dyn Subject) {
     let store = subject.store();
     assert_eq!(store.get(Space::Data, b"k"), Ok(None));
     put(store, Space::Data, "k", "1");
@@ -121,7 +121,7 @@ fn a_row_is_what_was_last_put(subject: &mut dyn Subject) {
     assert_eq!(store.get(Space::Data, b"k"), Ok(None));
 }
 
-fn spaces_do_not_mix(subject: &mut dyn Subject) {
+fn keyspaces_are_independent(subject: &mut dyn Subject) {
     let store = subject.store();
     let batch = Space::ALL
         .iter()
@@ -136,7 +136,7 @@ fn spaces_do_not_mix(subject: &mut dyn Subject) {
     }
 }
 
-fn a_range_is_in_key_order_and_ends_before_its_end(subject: &mut dyn Subject) {
+fn range_is_sorted_and_excludes_its_upper_bound(subject: &mut dyn Subject) {
     let store = subject.store();
     ["c", "a", "b", "bb", "d"]
         .iter()
@@ -159,8 +159,8 @@ fn a_range_is_in_key_order_and_ends_before_its_end(subject: &mut dyn Subject) {
     assert_eq!(keys("b", "b", 9), "");
 }
 
-/// What is asked for is found behind and before any number of rows that were removed.
-fn a_page_is_full_however_many_rows_were_removed(subject: &mut dyn Subject) {
+/// A range read finds the live rows regardless of how many tombstones surround them.
+fn deleted_rows_do_not_count_towards_the_range_limit(subject: &mut dyn Subject) {
     const ROWS: u32 = 3_000;
     let store = subject.store();
     let key = |n: u32| Bytes::copy_from_slice(&n.to_be_bytes());
@@ -206,7 +206,7 @@ fn a_page_is_full_however_many_rows_were_removed(subject: &mut dyn Subject) {
     }
 }
 
-fn visiting_stops_when_told(subject: &mut dyn Subject) {
+fn visit_stops_when_the_callback_breaks(subject: &mut dyn Subject) {
     let store = subject.store();
     ["a", "b", "c"]
         .iter()
@@ -223,7 +223,7 @@ fn visiting_stops_when_told(subject: &mut dyn Subject) {
     assert_eq!((visited, seen), (Ok(()), 2));
 }
 
-fn what_no_store_can_hold_is_refused_whole(subject: &mut dyn Subject) {
+fn invalid_key_rejects_the_whole_batch(subject: &mut dyn Subject) {
     let store = subject.store();
     for len in [0, 65_536, 1 << 20] {
         let batch = vec![
@@ -248,7 +248,7 @@ fn what_no_store_can_hold_is_refused_whole(subject: &mut dyn Subject) {
     put(store, Space::Data, "good", "3");
 }
 
-fn the_longest_key_is_held(subject: &mut dyn Subject) {
+fn key_of_maximum_length_is_stored(subject: &mut dyn Subject) {
     let key = vec![0xff; 65_535];
     subject
         .store()
@@ -264,7 +264,7 @@ fn the_longest_key_is_held(subject: &mut dyn Subject) {
     );
 }
 
-fn bounds_longer_than_any_key_stand_between_keys(subject: &mut dyn Subject) {
+fn range_bounds_may_exceed_the_maximum_key_length(subject: &mut dyn Subject) {
     let store = subject.store();
     let full = vec![b'k'; 65_535];
     let mut over = full.clone();
@@ -289,7 +289,7 @@ fn bounds_longer_than_any_key_stand_between_keys(subject: &mut dyn Subject) {
     assert_eq!(values(&over, &[over.clone(), vec![1]].concat()), [""; 0]);
 }
 
-fn of_several_changes_of_a_row_in_a_batch_the_last_counts(subject: &mut dyn Subject) {
+fn last_change_to_a_row_in_a_batch_wins(subject: &mut dyn Subject) {
     let store = subject.store();
     let batch = vec![
         Change::put(Space::Data, "a", "1"),
@@ -301,7 +301,7 @@ fn of_several_changes_of_a_row_in_a_batch_the_last_counts(subject: &mut dyn Subj
     assert_eq!(all(store, Space::Data), [("b".into(), "2".into())]);
 }
 
-fn the_mark_is_apart_from_the_rows(subject: &mut dyn Subject) {
+fn mark_file_is_stored_separately_from_rows(subject: &mut dyn Subject) {
     assert_eq!(subject.store().mark(), Ok(None));
     subject.store().set_mark(b"one").unwrap();
     subject.store().set_mark(b"two").unwrap();
@@ -314,7 +314,7 @@ fn the_mark_is_apart_from_the_rows(subject: &mut dyn Subject) {
     );
 }
 
-fn everything_is_there_after_reopening(subject: &mut dyn Subject) {
+fn all_data_survives_reopening(subject: &mut dyn Subject) {
     for round in 0..3 {
         let value = round.to_string();
         put(subject.store(), Space::Data, &format!("k{round}"), &value);
@@ -329,13 +329,13 @@ fn everything_is_there_after_reopening(subject: &mut dyn Subject) {
     }
 }
 
-fn the_fingerprint_stays(subject: &mut dyn Subject) {
+fn store_fingerprint_survives_reopening(subject: &mut dyn Subject) {
     let first = subject.store().fingerprint();
     subject.reopen();
     assert_eq!(subject.store().fingerprint(), first);
 }
 
-fn tending_shows_in_no_row(subject: &mut dyn Subject) {
+fn periodic_maintenance_changes_no_rows(subject: &mut dyn Subject) {
     subject.store().tend().unwrap();
     subject.reopen();
     subject.store().tend().unwrap();
@@ -378,7 +378,7 @@ fn space() -> impl Strategy<Value = Space> {
     prop::sample::select(&Space::ALL[..])
 }
 
-/// Few different keys, so that rows meet; bytes at both ends of the order.
+/// Generates keys from a small alphabet that includes 0x00 and 0xff, so that duplicates are common.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(&[0u8, 1, 0x4c, 0xff][..]), 1..4)
 }

@@ -1,11 +1,11 @@
-//! Rows in sorted tables on disk: the only files that name fjall are this one and those below it.
+//! Sorted tables on disk. Within the store, only this module and its submodules use fjall.
 //!
-//! One database, a keyspace per [`Space`], and a second one for those that hold much, into which rows are moved to make
-//! room: see [`moving`]. Rows come in sorted bulk, a segment of the write-ahead log at a time, and past fjall's own journal and
-//! memtables. fjall has no workers here, since they would merge whatever room that takes: see [`merging`].
+//! One fjall database holds an LSM tree per [`Space`]. Large keyspaces have a second tree for copying compaction: see [`moving`].
+//! Rows are bulk-ingested one WAL segment at a time, bypassing fjall's journal and memtables. fjall's workers are disabled
+//! because they merge without regard to free disk space: see [`merging`].
 //!
-//! This rests on details of fjall and lsm-tree, some of them hidden from their documentation. Both versions are therefore
-//! pinned, and `tables/assumptions.rs` has a test for each detail. What they sync, and in which order, is tested in `disk/crashes`.
+//! This module relies on internals of fjall and lsm-tree, some undocumented. Both versions are therefore pinned, and
+//! `tables/assumptions.rs` tests each assumption. `disk/crashes` tests their sync behaviour.
 
 #[cfg(test)]
 mod assumptions;
@@ -46,35 +46,35 @@ use crate::base::codec::Reader;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The sorted tables of all spaces, in one fjall database.
+/// The sorted tables of all keyspaces, in one fjall database.
 pub(super) struct Tables {
     db: Database,
-    /// Of each space the tree that it always has.
+    /// The first LSM tree of each keyspace, which always exists.
     trees: [Keyspace; Space::ALL.len()],
-    /// The second ones, made when rows are moved for the first time.
+    /// The second LSM tree of each keyspace, created by its first copying compaction.
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
-    /// Which rows lie in which. Held while a tree is chosen and asked, so that no row is looked for where it was.
+    /// Which tree holds which keys. A lookup holds the lock throughout, so that its row cannot move to the other tree meanwhile.
     cuts: RwLock<Arc<Cuts>>,
-    /// Held while tables are written: a move takes the rows as they are.
+    /// Serializes flushes and copying compaction, so that rows do not change while they are copied.
     writing: Mutex<()>,
-    /// Why a change of the tables has failed. The disk may then be ahead of what is known here, and the next change would write
-    /// over the list of tables that is in force. So there is none before the store has been opened again.
+    /// The error of a failed table update. The manifest on disk may then be newer than the one in memory, and another update
+    /// would overwrite it, so all updates fail until the store is reopened.
     failure: OnceLock<String>,
-    /// The spaces whose tables need merging and cannot be merged.
+    /// For each keyspace: whether a merge is overdue but cannot run.
     stalled: [AtomicBool; Space::ALL.len()],
     /// Set while tables that were merged or dropped are kept for a reader.
     kept_for_readers: AtomicBool,
     stale: [Mutex<Stale>; Space::ALL.len()],
-    /// Size of a table where there is much room.
+    /// The target table size when disk space is plentiful.
     table_bytes: u64,
     compress: bool,
     steps: Steps,
     damage: Arc<Damage>,
-    /// Set while merging rests because it has met a damaged table.
+    /// Set while merging is suspended because of a corrupt table.
     has_met_damage: AtomicBool,
 }
 
-/// What merging and moving have done.
+/// Compaction counters, for metrics.
 #[derive(Default)]
 struct Steps {
     running: AtomicU64,
@@ -82,14 +82,14 @@ struct Steps {
     micros: AtomicU64,
 }
 
-/// All rows in tables at one moment.
+/// A snapshot of all tables.
 pub(super) struct Moment {
     snapshot: Snapshot,
     cuts: Arc<Cuts>,
     damage: Arc<Damage>,
 }
 
-/// One space of the tables at one moment.
+/// A snapshot of the tables of one keyspace.
 pub(super) struct FrozenTables {
     moment: Moment,
     trees: [Keyspace; 2],
@@ -127,7 +127,6 @@ impl Moment {
 }
 
 impl FrozenTables {
-    /// One row.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let tree = &self.trees[self.moment.cuts.tree_of(self.space, key)];
         let value = self.moment.snapshot.get(tree, key);
@@ -135,7 +134,7 @@ impl FrozenTables {
         Ok(value.map(Bytes::from))
     }
 
-    /// Rows of `[from, to)`, in order.
+    /// Returns the rows of `[from, to)` in key order.
     pub fn rows(
         &self,
         from: &[u8],
@@ -147,7 +146,7 @@ impl FrozenTables {
 }
 
 impl Tables {
-    /// Opens the tables of a data directory, or makes them if it is fresh.
+    /// Opens the tables of a data directory, or creates them if the directory is new.
     pub fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
         if !dir.is_fresh() {
             check_files(dir)?;
@@ -159,14 +158,14 @@ impl Tables {
                 return Ok(tables);
             }
             drop(tables);
-            // fjall only logs a failed merge of its own list, which may then be in force without being synced.
+            // Sync the manifests again: fjall only logs a failed compaction of its metadata tree, whose manifest may then be
+            // current but unsynced.
             manifest::prepare(dir)?;
             compression::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
         })
     }
 
-    /// One row.
     pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let cuts = self.cuts.read();
         self.tree(space, cuts.tree_of(space, key))
@@ -175,7 +174,6 @@ impl Tables {
             .map_err(|error| unreadable(&self.damage, &error))
     }
 
-    /// All rows as they are now.
     pub fn snapshot(&self) -> Moment {
         let cuts = self.cuts.read();
         Moment {
@@ -185,7 +183,7 @@ impl Tables {
         }
     }
 
-    /// Rows of `[from, to)` at a moment, in order; an empty `to` means no upper end.
+    /// Returns the rows of `[from, to)` in a snapshot, in key order. An empty `to` means no upper bound.
     pub fn rows(
         &self,
         moment: &Moment,
@@ -196,7 +194,7 @@ impl Tables {
         moment.rows([0, 1].map(|tree| self.tree(space, tree)), space, from, to)
     }
 
-    /// One space as it is now.
+    /// Takes a snapshot of one keyspace.
     pub fn freeze(&self, space: Space) -> FrozenTables {
         let moment = self.snapshot();
         let trees = [0, 1].map(|tree| self.tree(space, tree).clone());
@@ -207,8 +205,7 @@ impl Tables {
         }
     }
 
-    /// Takes in all rows of a memtable, durably: first those, then the marker that says so.
-    /// Idempotent.
+    /// Durably flushes a memtable to the tables, writing the flush position `marker` last. Idempotent.
     pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
         self.change(|| {
@@ -221,7 +218,7 @@ impl Tables {
         })
     }
 
-    /// Runs what changes tables, unless a change has failed. Says an error or a panic of fjall's as a text.
+    /// Runs a table update, unless an earlier one has failed. Converts fjall's errors and panics to messages.
     fn change<T>(&self, step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, String> {
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
@@ -230,7 +227,7 @@ impl Tables {
             .unwrap_or_else(|_| Err(Error::Io(io::Error::other("it panicked"))))
             .map_err(|error| {
                 if is_garbled(&error) {
-                    // Tables are read before a list is written, so the disk is not ahead.
+                    // A read error occurs before any manifest is written, so later updates remain safe.
                     self.has_met_damage.store(true, Ordering::Relaxed);
                     return unreadable(&self.damage, &error).to_string();
                 }
@@ -238,7 +235,7 @@ impl Tables {
             })
     }
 
-    /// How far the tables have come.
+    /// Returns the WAL position up to which rows have been flushed.
     pub fn marker(&self) -> Result<Marker, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
             None => Ok(Marker::default()),
@@ -248,8 +245,8 @@ impl Tables {
         }
     }
 
-    /// Writes the lists of tables once more. They may have been read from memory that a failed sync has left, and are about to be
-    /// all that knows of some rows.
+    /// Rewrites the manifests before flushed WAL segments are deleted. After a failed sync, the manifests may exist only in the
+    /// page cache.
     pub fn confirm(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
         self.change(|| {
@@ -259,7 +256,7 @@ impl Tables {
         })
     }
 
-    /// The tables' part of the store's usage.
+    /// Returns the usage statistics of the tables.
     pub fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
         StoreUsage {
@@ -300,7 +297,7 @@ impl Tables {
             .flat_map(|space| self.trees_of(space))
     }
 
-    /// The rows of one space in order, the marker among them under the key that no row has.
+    /// Flushes one keyspace of a memtable. The flush position `marker`, if given, is stored under the reserved key.
     pub fn ingest_space(
         &self,
         space: Space,
@@ -309,7 +306,7 @@ impl Tables {
     ) -> Result<(), Error> {
         let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
         for (tree, from, to) in cuts.parts(space, b"", b"").into_iter().flatten() {
-            // The last part has no end, and the marker.
+            // Write the flush position with the last key range, which is unbounded.
             let marker = marker.clone().filter(|_| to.is_empty());
             ingest(
                 self.tree(space, tree),
@@ -322,7 +319,7 @@ impl Tables {
 }
 
 impl Steps {
-    /// Takes a step, which counts if it says that it did anything.
+    /// Runs and times one compaction step. It counts as done only if it returns true.
     fn take<E>(&self, step: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
         self.running.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
@@ -338,7 +335,7 @@ impl Steps {
     }
 }
 
-/// Writes rows into tables of a tree, in order, and `reserved` under the key that no row has.
+/// Ingests sorted rows into a tree, and stores `reserved` under the reserved key.
 fn ingest(
     tree: &Keyspace,
     rows: impl Iterator<Item = Row>,
@@ -358,8 +355,8 @@ fn ingest(
         }
         match row.value() {
             Some(value) => ingestion.write(row.key_bytes(), value)?,
-            // A row that came and went since the last flush needs no marker. The first is written anyway: a flush
-            // that is repeated after a crash must sync the list of tables.
+            // A row created and deleted since the last flush needs no tombstone. The first entry is always written, because a
+            // flush repeated after a crash must sync the manifest.
             None if at > 0 && matches!(tree.contains_key(row.key()), Ok(false)) => {}
             None => ingestion.write_tombstone(row.key_bytes())?,
         }
@@ -419,7 +416,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
     Ok(tables)
 }
 
-/// Tables that are kept open: as many as fjall does by itself, or a quarter of the files that this process may open.
+/// Returns the limit on open table files: a quarter of the process's descriptor limit, capped at fjall's default.
 fn most_open_tables() -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 4)
@@ -427,9 +424,9 @@ fn most_open_tables() -> usize {
         .clamp(10, 900)
 }
 
-/// Filters stay at fjall's default on all levels (point reads of absent rows are common: every write reads first).
+/// Keeps fjall's default Bloom filters on all levels. Lookups of absent rows are common, since every write reads first.
 fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
-    // How it is merged is said anew for each step.
+    // No compaction strategy is set here, since each merge passes its own.
     KeyspaceCreateOptions::default().data_block_compression_policy(compression::policy(compress))
 }
 
@@ -446,7 +443,7 @@ fn decode_marker(raw: Bytes) -> Option<Marker> {
     reader.finish().ok().map(|()| marker)
 }
 
-/// fjall makes a new database where its version file is gone, and a new journal where there is none.
+/// Checks that fjall's version file and journal exist. If they are missing, fjall silently creates a new database or journal.
 fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     let rows = dir.rows();
     if !rows.join("version").is_file() {
@@ -459,7 +456,7 @@ fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     }
 }
 
-/// Some damage makes fjall panic instead of returning.
+/// Converts a panic during opening into an error, since fjall panics on some corrupt files.
 fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Result<T, OpenError> {
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
         Err(OpenError::damaged(
@@ -469,7 +466,8 @@ fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Res
     })
 }
 
-/// Opening also writes, so an error of the system is no sign of damage: the disk may be full.
+/// Classifies an error from opening the database. An I/O error does not imply corruption: opening also writes, and the disk may
+/// be full.
 fn open_error(path: &Path, error: Error) -> OpenError {
     match error {
         Error::Locked => OpenError::InUse(path.to_owned()),
@@ -498,7 +496,7 @@ fn io_cause(error: &Error) -> Option<&io::Error> {
         .find_map(|cause| cause.downcast_ref())
 }
 
-/// Whether fjall has read bytes that it did not write.
+/// Returns whether a fjall error indicates corrupt data.
 fn is_garbled(error: &Error) -> bool {
     match io_cause(error).map(io::Error::kind) {
         Some(kind) => matches!(
@@ -509,7 +507,7 @@ fn is_garbled(error: &Error) -> bool {
     }
 }
 
-/// The engine's own text is its debug form, which tells an operator nothing.
+/// Describes an error for operators, since fjall displays only its debug form.
 fn reason(error: &Error) -> String {
     match io_cause(error) {
         Some(cause) => cause.to_string(),
@@ -528,8 +526,8 @@ fn unreadable(damage: &Damage, error: &Error) -> StoreError {
     }
 }
 
-/// Bounds that fjall can take: no key in it is longer than [`MAX_ROW_KEY_BYTES`], so a longer bound stands between the
-/// key that it begins with and the next.
+/// Converts a range to bounds that fjall accepts. A bound longer than [`MAX_ROW_KEY_BYTES`] is truncated, and its inclusivity
+/// adjusted so that it selects the same keys.
 fn bounds<'a>(from: &'a [u8], to: &'a [u8]) -> Option<Bounds<'a>> {
     if !to.is_empty() && from >= to {
         return None;

@@ -1,32 +1,29 @@
 //! The Merkle tree: the digest by which two replicas find where their rows of a region differ.
 //!
-//! Three levels: a root, 32 branches, 1,024 leaves. A leaf stands for a range of tokens and is the XOR of the hashes of
-//! the rows in it, so adding and taking away a row is the same operation, order does not matter and equal sets are equal
-//! trees. Row hashes are 128 bits, keyed by a secret of the cluster, and made by the caller: without the key nobody can
-//! choose rows that cancel out.
+//! The tree has three levels: a root, 32 branches and 1,024 leaves. A leaf covers a token range and is the XOR of its rows'
+//! hashes, so adding and removing a row are the same operation and order does not matter. The caller computes 128-bit row hashes
+//! keyed with a cluster secret, so clients cannot choose rows that cancel out.
 //!
-//! Lives in memory, at most 17 KiB a region and nothing for an empty one; rebuilt from a scan of the rows.
+//! Trees are kept in memory and rebuilt by scanning the rows. Each takes at most 17 KiB, and an empty one allocates nothing.
 //!
 //! A row's hash covers its key and dots, not its payload: the payload of a dot never changes, and the engine checksums
 //! its own blocks.
 
-/// Leaves of a tree: how finely it tells where two replicas differ.
+/// The number of leaves, which determines how precisely differences are located.
 pub const LEAVES: usize = 1024;
 
-/// Branches of a tree.
 pub const BRANCHES: usize = 32;
 
-/// Leaves under one branch.
 pub const LEAVES_PER_BRANCH: usize = LEAVES / BRANCHES;
 
 /// The Merkle tree of one region. It allocates nothing until the first row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HashTree(Option<Box<Levels>>);
 
-/// One level's hashes under one parent, as they travel between replicas.
+/// The hashes of one tree node's children, as exchanged between replicas.
 pub type Hashes = [u128; 32];
 
-/// Made by the first row. A parent is the XOR of its children, so every level is kept up to date by the same toggle.
+/// The hashes of a non-empty tree. A parent is the XOR of its children, so the same XOR updates every level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Levels {
     root: u128,
@@ -35,12 +32,11 @@ struct Levels {
 }
 
 impl HashTree {
-    /// The tree of no rows.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds the row of this hash, or takes it away if it is there. `leaf` counts modulo [`LEAVES`].
+    /// Adds a row's hash, or removes it if present. `leaf` is taken modulo [`LEAVES`].
     pub fn toggle(&mut self, leaf: usize, hash: u128) {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
@@ -50,7 +46,7 @@ impl HashTree {
         levels.root ^= hash;
     }
 
-    /// Toggles all rows of another tree.
+    /// XORs another tree into this one.
     pub fn toggle_all(&mut self, other: &HashTree) {
         let leaves = other.0.iter().flat_map(|it| it.leaves.as_flattened());
         for (leaf, hash) in leaves.enumerate() {
@@ -67,32 +63,32 @@ impl HashTree {
         })
     }
 
-    /// The digest of all rows; 0 for none.
+    /// Returns the hash of all rows; 0 if there are none.
     pub fn root(&self) -> u128 {
         self.0.as_ref().map_or(0, |levels| levels.root)
     }
 
-    /// The digests under the root.
+    /// Returns the hashes of the root's children.
     pub fn branches(&self) -> Hashes {
         self.0
             .as_ref()
             .map_or([0; BRANCHES], |levels| levels.branches)
     }
 
-    /// The digests under a branch, which counts modulo [`BRANCHES`].
+    /// Returns the leaf hashes of a branch. `branch` is taken modulo [`BRANCHES`].
     pub fn leaves(&self, branch: usize) -> Hashes {
         self.0.as_ref().map_or([0; LEAVES_PER_BRANCH], |levels| {
             levels.leaves[branch % BRANCHES]
         })
     }
 
-    /// The branches in which a peer with these [`branches`](Self::branches) differs.
+    /// Returns the indexes of the branches that differ from a peer's [`branches`](Self::branches).
     pub fn differing_branches(&self, peer: &Hashes) -> Vec<usize> {
         differing(&self.branches(), peer).collect()
     }
 
-    /// The leaves, numbered as for [`toggle`](Self::toggle), in which a peer with these [`leaves`](Self::leaves) of
-    /// `branch` differs.
+    /// Returns the leaves of `branch` that differ from a peer's [`leaves`](Self::leaves), numbered as for
+    /// [`toggle`](Self::toggle).
     pub fn differing_leaves(&self, branch: usize, peer: &Hashes) -> Vec<usize> {
         let first = branch % BRANCHES * LEAVES_PER_BRANCH;
         differing(&self.leaves(branch), peer)
@@ -142,7 +138,7 @@ mod tests {
         tree
     }
 
-    /// As a replica does it: from the root down, only where something differs.
+    /// Finds the differing leaves as a replica does, descending only where hashes differ.
     fn find(mine: &HashTree, theirs: &HashTree) -> Vec<usize> {
         if mine.root() == theirs.root() {
             return Vec::new();
@@ -156,21 +152,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_does_not_matter(rows in prop::collection::btree_set(row(), 0..50), seed: u64) {
+        fn merkle_tree_is_independent_of_insertion_order(rows in prop::collection::btree_set(row(), 0..50), seed: u64) {
             let mut shuffled: Vec<Row> = rows.iter().copied().collect();
             Rng::new(seed).shuffle(&mut shuffled);
             prop_assert_eq!(tree(&rows), tree(&shuffled));
         }
 
         #[test]
-        fn adding_and_taking_away_leaves_nothing(rows in prop::collection::vec(row(), 0..50)) {
+        fn adding_and_removing_the_same_rows_yields_an_empty_merkle_tree(rows in prop::collection::vec(row(), 0..50)) {
             let gone = tree(rows.iter().chain(&rows));
             prop_assert_eq!(gone.root(), 0);
             prop_assert_eq!(find(&gone, &HashTree::new()), Vec::<usize>::new());
         }
 
         #[test]
-        fn two_sets_differ_in_exactly_the_leaves_of_their_difference(
+        fn merkle_comparison_finds_exactly_the_leaves_with_differing_rows(
             common in prop::collection::btree_set(row(), 0..50),
             mine in prop::collection::btree_set(row(), 0..10),
             theirs in prop::collection::btree_set(row(), 0..10),
@@ -196,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_tree_takes_one_word() {
+    fn empty_merkle_tree_has_the_size_of_a_pointer() {
         assert_eq!(size_of::<HashTree>(), size_of::<usize>());
         assert_eq!(HashTree::new().leaves(31), [0; 32]);
     }

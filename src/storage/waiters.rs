@@ -1,4 +1,4 @@
-//! Tasks that wait for a number to be reached: a runtime-agnostic list of wakers.
+//! A runtime-agnostic list of tasks that wait for a counter to reach a value.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,9 +7,9 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-/// A number that only grows, and the wakers of the tasks that wait for it.
+/// A monotonic counter and the wakers of the tasks that wait on it.
 ///
-/// An entry outlives a waiter that gave up; it goes, with one idle wake-up, when its number is reached.
+/// A cancelled waiter's entry remains until its value is reached, and then causes one spurious wakeup.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     reached: AtomicU64,
@@ -17,15 +17,15 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// The number reached so far.
+    /// Returns the counter's current value.
     pub fn reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }
 
-    /// Registers `waker` unless `number` is reached; says whether it is.
+    /// Returns true if the counter has reached `number`; otherwise registers `waker`.
     pub fn register(&self, number: u64, waker: &Waker) -> bool {
         let mut list = self.list.lock();
-        // Again under the lock: `advance` publishes before it takes the lock, so no wake-up falls between.
+        // Check under the lock: `advance` updates the counter before locking, so no wakeup is lost.
         if self.reached() >= number {
             return true;
         }
@@ -36,18 +36,18 @@ impl Waiters {
         false
     }
 
-    /// Publishes `number` and wakes those whose number that reaches, and nobody else.
+    /// Advances the counter and wakes only the tasks that wait for `number` or less.
     pub fn advance(&self, number: u64) {
         self.reached.fetch_max(number, Ordering::AcqRel);
         self.wake_until(number);
     }
 
-    /// Wakes all waiters, since what they wait for will not come.
+    /// Wakes all waiters, so that they can observe a failure.
     pub fn wake_all(&self) {
         self.wake_until(u64::MAX);
     }
 
-    /// Wakes outside of the lock, in portions, so that waiters that run at once do not meet it.
+    /// Wakes waiters in batches outside the lock, so that woken tasks do not contend for it.
     fn wake_until(&self, number: u64) {
         let mut due: smallvec::SmallVec<[Waker; 32]> = smallvec::SmallVec::new();
         loop {

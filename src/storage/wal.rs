@@ -1,25 +1,22 @@
-//! The write-ahead log (WAL): what was written, in order, in segments on disk, until tables have it.
-//! Its directory and its metrics are called `journal`.
+//! The write-ahead log (WAL): segment files that hold all writes in order until they are flushed to tables. Its directory and
+//! metrics are called `journal`.
 //!
-//! A batch is one frame and one `write(2)`, so it survives the end of the process when
-//! [`Wal::append`] returns; a [`Wal::sync`] makes it survive the machine, beside appends that go on
-//! meanwhile. A segment is made, synced and entered in its directory before the first frame goes
-//! into it, ahead of time if possible ([`Wal::prepare`]).
+//! Each batch is one frame and one `write(2)`, so it survives a process crash once [`Wal::append`] returns. [`Wal::sync`] makes
+//! it survive a power failure, without blocking appends. A segment and its directory entry are synced before its first frame is
+//! written, in advance if possible ([`Wal::prepare`]).
 //!
-//! Reading back ([`recover`]) tells three things apart:
+//! Recovery ([`recover`]) distinguishes three cases:
 //!
-//! - *a torn tail*: behind the last whole frame nothing whole follows. That was never acknowledged, or is the end that a
-//!   power cut took before it was synced. It is cut off. If it is as long as a whole frame it may have rotted instead,
-//!   and the node is told that it may have lost a write.
-//! - *what a power cut left of the unsynced end*: pages reach a disk in any order, so whole frames may follow a gap. If
-//!   the machine has been started anew since, and no frame behind the gap says that what is missing had been synced, then
-//!   nothing that was promised is missing: cut off from the gap on.
-//! - *damage*: everything else. The store does not open, since it would lose what it acknowledged.
+//! - *A torn tail*: no valid frame follows the invalid data. The tail was never acknowledged, or was unsynced at a power cut, and
+//!   is truncated. If it has the length of a full frame it may be corruption instead, so the node is notified that it may have
+//!   lost a write.
+//! - *A gap in the unsynced tail*: pages reach the disk in any order, so valid frames may follow a gap. If the machine has
+//!   rebooted and no later frame records the missing one as synced, the log is truncated at the gap.
+//! - *Corruption*: all other cases. The store refuses to open, since it would lose acknowledged writes.
 //!
-//! After a failed append or sync the file is left as it is: what was in it will be known by reading it back. Only what the
-//! kernel has in memory may come back then: once a sync has failed Linux takes those pages for written, and the next sync
-//! succeeds without them. So all that was read is written once more before it is synced, unless the machine has been started
-//! since: then it came from the disk.
+//! After a failed append or sync, the file is left unchanged for recovery to read. That data may exist only in the page cache:
+//! Linux marks pages clean after a failed sync, and the next sync skips them. Recovery therefore rewrites the data before syncing
+//! it, unless the machine has rebooted and the data came from the disk.
 //!
 //! This write-ahead log replaces fjall's write path, which costs 2.5 to 5 µs a row, syncs under the lock that all
 //! writes need, sleeps in the caller under back-pressure, and silently truncates its log at the first bad frame.
@@ -45,28 +42,27 @@ use super::segment::{self, Frame, HEADER_BYTES, Header};
 use super::staged;
 use crate::metrics;
 
-/// Frames are built in blocks of this size; a larger frame gets one of its own.
+/// The size of the buffers in which frames are encoded. A larger frame gets its own buffer.
 const BLOCK_BYTES: usize = 1024 * 1024;
 
-/// How far the tables have come: every segment up to this one, and the last frame in it.
+/// The WAL position up to which all rows have been flushed to tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Marker {
     /// The last segment whose rows are all in tables.
     pub segment: u64,
-    /// Its last frame.
+    /// The sequence number of the last frame in `segment`.
     pub sequence: u64,
 }
 
-/// An open write-ahead log.
 pub(super) struct Wal {
     dir: PathBuf,
     boot: u128,
     writer: Mutex<Writer>,
-    /// Held while files are synced: a second sync must wait for the files that the first one took. True once a sync has
-    /// failed, since a later one would succeed without what that one lost.
+    /// Serializes syncs, so that a sync waits for the files that an earlier one is still syncing. True after a failed sync, since
+    /// a later one would succeed without writing the lost data.
     sync_failed: Mutex<bool>,
     synced: AtomicU64,
-    /// The writer's length, for readers that must not wait for an append.
+    /// The size of the active segment, readable without the append lock.
     len: AtomicU64,
 }
 
@@ -89,21 +85,20 @@ struct Segment {
     salt: u64,
 }
 
-/// What a full or recovered segment holds, until the tables have it.
+/// A full or recovered WAL segment that awaits flushing.
 #[derive(Debug)]
 pub(super) struct Sealed {
-    /// How far the tables have come once they have it.
+    /// The WAL position at the end of this segment.
     pub marker: Marker,
-    /// Its rows.
     pub memtable: Arc<Memtable>,
-    /// Its bytes on disk.
+    /// The segment's size on disk.
     pub bytes: u64,
-    /// The staged file that it begins with.
+    /// The id of the staged batch file at the start of this segment, if any.
     pub staged: Option<u64>,
 }
 
 impl Wal {
-    /// A write-ahead log in `dir` behind what was [`recover`]ed. Makes its first segment.
+    /// Opens the WAL in `dir` for writing, with a new segment after those that [`recover`] found.
     pub fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Wal> {
         let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
@@ -144,8 +139,8 @@ impl Wal {
         self.writer.try_lock()
     }
 
-    /// Writes changes, and answers their rows as [`segment::read_rows`] reads them. An error leaves open whether they will
-    /// be found again.
+    /// Appends a frame and returns its encoded rows, for [`segment::read_rows`]. After an error, recovery may or may not find the
+    /// frame.
     pub fn append(&self, writer: &mut Writer, changes: &[Change]) -> io::Result<Bytes> {
         let len = segment::frame_len(changes);
         if writer.block.capacity() < len {
@@ -167,7 +162,7 @@ impl Wal {
         Ok(frame.slice(segment::FRAME_BYTES.min(frame.len())..))
     }
 
-    /// Goes on in the spare segment, or in a new one; answers the marker of the one that is full, and its bytes.
+    /// Switches to the spare segment or a new one. Returns the end position and size of the previous segment.
     pub fn rotate(&self, writer: &mut Writer) -> io::Result<(Marker, u64)> {
         let next = match writer.spare.take() {
             Some(spare) => spare,
@@ -184,7 +179,7 @@ impl Wal {
         Ok((marker, bytes))
     }
 
-    /// Makes a spare segment if there is none.
+    /// Creates the next segment in advance, unless a spare one exists.
     pub fn prepare(&self) -> io::Result<()> {
         self.reserve_spare()
             .map_or(Ok(()), |number| self.create_spare(number))
@@ -205,11 +200,11 @@ impl Wal {
             return Ok(());
         }
         drop(writer);
-        // A rotation that could not wait has made a later one: segments are used in order of their numbers.
+        // A concurrent rotation has created a later segment. Discard this one, since segments must be used in numeric order.
         self.remove(number)
     }
 
-    /// Makes everything appended before the call survive the machine.
+    /// Syncs all frames appended before this call.
     pub fn sync(&self) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         let mut writer = self.writer.lock();
@@ -223,7 +218,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Makes the full segments up to `marker` survive the machine, and closes them.
+    /// Syncs and closes the sealed segments up to `marker`.
     pub fn sync_through(&self, marker: Marker) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         let mut writer = self.writer.lock();
@@ -235,7 +230,7 @@ impl Wal {
             .map(drop)
     }
 
-    /// Syncs the files that hold the frames up to `upto`. Says whether that was needed.
+    /// Syncs the files that hold the frames up to `upto`. Returns false if they were already synced.
     fn sync_files(&self, failed: &mut bool, files: &[Arc<File>], upto: u64) -> io::Result<bool> {
         if upto <= self.synced.load(Ordering::Acquire) {
             return Ok(false);
@@ -250,18 +245,17 @@ impl Wal {
         Ok(true)
     }
 
-    /// Counts a staged file towards the segment that is being written.
+    /// Adds the size of a staged batch file to that of the active segment.
     pub fn count_staged(&self, writer: &mut Writer, bytes: u64) {
         writer.len = writer.len.saturating_add(bytes);
         self.len.store(writer.len, Ordering::Relaxed);
     }
 
-    /// The directory of the segments.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Deletes a segment that the tables have.
+    /// Deletes a flushed or unused segment.
     pub fn remove(&self, number: u64) -> io::Result<()> {
         fs::remove_file(path_of(&self.dir, number))
     }
@@ -278,12 +272,12 @@ impl Writer {
         self.len == HEADER_BYTES as u64
     }
 
-    /// Whether a spare segment lies ready.
+    /// Returns whether the next segment has already been created.
     pub fn has_spare(&self) -> bool {
         self.spare.is_some()
     }
 
-    /// Writes go to `file` from now on: a test's broken disk.
+    /// Redirects writes to `file`, to simulate a failing disk in tests.
     #[cfg(test)]
     pub fn break_with(&mut self, file: File) {
         self.segment.file = Arc::new(file);
@@ -313,21 +307,21 @@ impl Segment {
     }
 }
 
-/// What a write-ahead log's directory held.
+/// The result of WAL recovery.
 #[derive(Debug)]
 pub(super) struct Recovered {
-    /// Segments that the tables do not have, oldest first. None is empty.
+    /// The non-empty unflushed segments, oldest first.
     pub sealed: Vec<Sealed>,
-    /// The last frame.
+    /// The sequence number of the last recovered frame.
     last: u64,
     next_number: u64,
-    /// Files that are needed no more once there is a new segment.
+    /// The files to delete once a new segment exists.
     obsolete: Vec<PathBuf>,
-    /// Rows are among them that only the tables have from then on.
+    /// Whether `obsolete` includes flushed segments, whose rows will then exist only in tables.
     pub flushed: bool,
-    /// A frame was cut off that had been written in full.
+    /// Recovery discarded a full-length but corrupt last frame.
     pub has_lost_end: bool,
-    /// What an operator should hear of.
+    /// A warning to log for the operator.
     pub notice: Option<String>,
 }
 
@@ -345,13 +339,13 @@ impl Recovered {
         }
     }
 
-    /// Deletes what the tables have already, and segments without a frame.
+    /// Deletes the obsolete files, such as flushed and empty segments.
     pub fn clean_up(&self) -> io::Result<()> {
         self.obsolete.iter().try_for_each(fs::remove_file)
     }
 }
 
-/// A segment as it was found.
+/// A segment file read during recovery.
 struct Found {
     path: PathBuf,
     header: Header,
@@ -359,8 +353,8 @@ struct Found {
 }
 
 impl Found {
-    /// Makes the first `end` bytes survive the machine, whatever became of them before. They are written where they are, so it
-    /// takes no room, and being interrupted leaves each of them as it was or as it is to be.
+    /// Makes the first `end` bytes durable even if an earlier sync failed. They are rewritten in place, which needs no disk space
+    /// and is safe to interrupt.
     fn write_again(&self, end: usize, boot: u128) -> io::Result<()> {
         let file = File::options().write(true).open(&self.path)?;
         if self.header.boot == boot {
@@ -370,17 +364,17 @@ impl Found {
     }
 }
 
-/// Where reading had to stop.
+/// The position of the first missing or invalid frame.
 #[derive(Clone, Copy)]
 struct Gap {
     segment: usize,
     at: usize,
-    /// The frame that should have been there.
+    /// The sequence number of the expected frame.
     missing: u64,
 }
 
-/// Reads the write-ahead log in `dir`, cuts off what was never promised, and syncs what is left: see the module. `marker` is how
-/// far the tables say that they have come.
+/// Replays the WAL in `dir`, truncates an incomplete tail and syncs the rest, as the module header describes. `marker` is the
+/// position already flushed to tables.
 pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovered, OpenError> {
     let mut recovered = Recovered {
         last: marker.sequence,
@@ -439,7 +433,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
     Ok(recovered)
 }
 
-/// The segments that the tables do not have, oldest first.
+/// Reads the unflushed segments, oldest first.
 fn find_segments(
     dir: &Path,
     marker: Marker,
@@ -456,7 +450,7 @@ fn find_segments(
         let raw = Bytes::from(fs::read(&path).map_err(unread(dir, &path))?);
         match Header::read(&raw) {
             Ok(header) if header.number == number => segments.push(Found { path, header, raw }),
-            // Its creation was interrupted: a segment is synced before a frame goes into it.
+            // The segment's creation was interrupted. It holds no frames, since the header is synced first.
             Err(_) if raw.len() <= HEADER_BYTES => recovered.obsolete.push(path),
             _ => {
                 return Err(damaged(
@@ -474,7 +468,7 @@ fn find_segments(
     }
 }
 
-/// Takes in the frames that follow `last`, and answers where they end.
+/// Replays a segment's consecutive frames after sequence number `last`. Also returns the offset at which they end.
 fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usize)> {
     let mut memtable = Memtable::default();
     let mut at = HEADER_BYTES;
@@ -508,7 +502,7 @@ fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usiz
     Ok((sealed, at))
 }
 
-/// Whether what follows a gap may go; if it is more than a torn tail, with a notice.
+/// Fails unless the WAL may be truncated at `gap`. Returns a warning if that discards valid frames.
 fn judge(
     dir: &Path,
     segments: &[Found],
@@ -551,7 +545,7 @@ fn judge(
     )))
 }
 
-/// Every whole frame at or behind `at`.
+/// Returns every valid frame from offset `at` on.
 fn frames_behind(found: &Found, mut at: usize) -> impl Iterator<Item = Frame> {
     std::iter::from_fn(move || {
         let (begin, frame) = segment::find_frame(&found.raw, at, found.header.salt)?;
@@ -560,7 +554,7 @@ fn frames_behind(found: &Found, mut at: usize) -> impl Iterator<Item = Frame> {
     })
 }
 
-/// Cuts the write-ahead log off at a gap. Backwards, so that being interrupted leaves the same gap.
+/// Truncates the WAL at a gap. Works from the end, so that recovery finds the same gap after an interruption.
 fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
     for found in segments.iter().skip(gap.segment + 1).rev() {
         fs::remove_file(&found.path)?;

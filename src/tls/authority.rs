@@ -35,7 +35,7 @@ impl Authority {
         })
     }
 
-    /// Writes `NAME.crt` and `NAME.key`: a certificate of that common name for this machine, which ends in so many days.
+    /// Writes `NAME.crt` and `NAME.key`: a certificate for localhost with common name `name`, valid for `days` days.
     pub fn issue(&self, name: &str, days: i64) -> io::Result<()> {
         let mut params = params(name, &["localhost", "127.0.0.1", "::1"], days)?;
         params.use_authority_key_identifier_extension = true;

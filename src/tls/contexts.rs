@@ -1,4 +1,4 @@
-//! What rustls is told for each kind of connection, made from the settings and their files.
+//! Builds the rustls configuration for each kind of connection from the TLS settings and files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -76,8 +76,8 @@ impl Contexts {
     }
 }
 
-/// The client configuration of subcommands like `redynamo status`. Given a node's own settings, it
-/// trusts that node's certificate too.
+/// Returns the client configuration of subcommands like `redynamo status`. Given a node's own settings, it trusts that node's
+/// certificate too.
 pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
     let mut trusted = files::authorities(config)?;
     if let Some(own) = &config.server {
@@ -97,8 +97,8 @@ pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsErro
     dialling(config, own, Trust::new(trusted))
 }
 
-/// How `redynamo import` meets its source. A named authority is trusted whatever the host's name, as in Redis. The
-/// system's authorities sign for anybody, so with them the name must match.
+/// Builds the client configuration for `redynamo import`. With an explicit CA, the host name is not checked, as in Redis. The
+/// system's CAs issue certificates to anyone, so with them the host name must match.
 pub fn for_source(
     authority: Option<&Path>,
     own: Option<&KeyFiles>,
@@ -110,7 +110,7 @@ pub fn for_source(
     for_other_service(trust, own)
 }
 
-/// The client configuration for HTTPS: the server's certificate must name its host.
+/// Returns the client configuration for HTTPS: the server's certificate must name its host.
 pub fn for_https(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<ClientConfig>, TlsError> {
     for_other_service(Trust::new(trusted).checking_name(), None)
 }
@@ -126,7 +126,7 @@ fn for_other_service(trust: Trust, own: Option<&KeyFiles>) -> Result<Arc<ClientC
     }))
 }
 
-/// Other nodes will judge this node's certificate as it judges theirs: better to hear now what they would say.
+/// Verifies this node's own certificate as its peers will, so that problems are reported at load time.
 fn check_own(
     trust: &Trust,
     own: &CertifiedKey,
@@ -211,12 +211,12 @@ fn dialling(
         None => builder.with_no_client_auth(),
     };
     context.resumption = Resumption::disabled();
-    // Without it, channel binding means nothing in TLS 1.2.
+    // In TLS 1.2, channel binding is secure only with the extended master secret.
     context.require_ems = true;
     Ok(Arc::new(context))
 }
 
-/// The cache is a new one for each context: a session must not outlive the rules under which it began.
+/// Adds a new session cache, so that a session cannot be resumed after the TLS settings change.
 fn with_sessions(mut context: ServerConfig, config: &TlsConfig) -> ServerConfig {
     if let Some((size, seconds)) = config.session_cache {
         context.session_storage = Arc::new(Sessions {
@@ -227,7 +227,7 @@ fn with_sessions(mut context: ServerConfig, config: &TlsConfig) -> ServerConfig 
     context
 }
 
-/// rustls' cache of sessions, each with the time at which it ends.
+/// A rustls session cache whose entries expire.
 #[derive(Debug)]
 struct Sessions {
     cache: Arc<ServerSessionMemoryCache>,

@@ -1,4 +1,4 @@
-//! Names the property for which a certificate is refused.
+//! Explains why a certificate is rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::algorithms::SUPPORTED;
 /// The shortest encoding of a public RSA key of 2048 bits.
 const MIN_RSA_KEY_BYTES: usize = 268;
 
-/// Subjects are quoted with escapes, because the other side chooses them.
+/// The reason for rejecting a certificate. Subjects are escaped in messages, because the peer controls them.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateDefect {
     #[error(
@@ -73,7 +73,7 @@ impl From<CertificateDefect> for CertificateError {
     }
 }
 
-/// An identifier as rustls has it: without tag and length.
+/// Returns the DER content of an algorithm identifier without tag and length, as rustls represents it.
 fn contents(id: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
     Some(AnyRef::from_der(&id.to_der().ok()?).ok()?.value().to_vec())
 }
@@ -88,7 +88,7 @@ fn name(oid: ObjectIdentifier) -> String {
         .map_or_else(|| oid.to_string(), str::to_owned)
 }
 
-/// The text of an error. rustls itself prints a `CertificateDefect` in its debug form.
+/// Returns the text of an error. rustls itself prints a `CertificateDefect` in its debug form.
 pub fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(defect)) => {
@@ -98,7 +98,7 @@ pub fn describe(error: &Error) -> String {
     }
 }
 
-/// Why the other side's certificate was refused, if that has caused `error`.
+/// Returns why the peer's certificate was rejected, if that caused `error`.
 pub fn certificate_refusal(error: &io::Error) -> Option<String> {
     let error: &Error = error.get_ref()?.downcast_ref()?;
     matches!(error, Error::InvalidCertificate(_)).then(|| describe(error))

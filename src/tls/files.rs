@@ -22,7 +22,7 @@ pub fn wrong(path: &Path, why: impl Display) -> TlsError {
     TlsError(format!("{}: {why}", path.display()))
 }
 
-/// A file's text without indentation, which is what pasting it into YAML leaves.
+/// Reads a file and strips indentation, such as that left by pasting it into YAML.
 fn text(path: &Path) -> Result<String, TlsError> {
     let unreadable = |error| {
         wrong(
@@ -34,7 +34,7 @@ fn text(path: &Path) -> Result<String, TlsError> {
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
-/// The sections of a PEM text whose label ends in `label`, each with the number of its first line.
+/// Returns the sections of a PEM text whose label ends in `label`, each with the number of its first line.
 fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, String)> + 't {
     let mut lines = (1..).zip(text.lines());
     std::iter::from_fn(move || {
@@ -53,7 +53,7 @@ fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, S
     })
 }
 
-/// The certificates of a file; at least one.
+/// Reads the certificates in a PEM file. Fails if there are none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = |(line, section): (usize, String)| {
         let certificate = CertificateDer::from_pem_slice(section.as_bytes()).ok();
@@ -118,7 +118,7 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
     Ok(PrivateKeyDer::Pkcs8(plain.as_bytes().to_vec().into()))
 }
 
-/// A certificate that is valid now, its chain, and the key that belongs to it.
+/// Loads a certificate chain and its key. Checks that they match and that the certificate is currently valid.
 pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = certificates(&files.certificate)?;
     let key = any_supported_type(&key(&files.key, files.password.as_ref())?).map_err(|_| {
@@ -147,7 +147,7 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
             ),
         ));
     }
-    // One that was issued a moment ago by a machine whose clock is ahead is no reason to stay down.
+    // Allow a minute of clock skew, so that a newly issued certificate does not prevent startup.
     if validity.not_before.to_unix_duration().as_secs() > now + 60 {
         return Err(wrong(
             &files.certificate,
@@ -160,7 +160,7 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
-/// The certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
+/// Returns the certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
 pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let mut all = config
         .authority_file
@@ -183,7 +183,7 @@ pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, T
     Ok(all)
 }
 
-/// The files of a directory that OpenSSL, and so Redis, trusts: those with names like `5ed36f99.0`.
+/// Returns the files of a directory that OpenSSL, and so Redis, trusts: those with names like `5ed36f99.0`.
 fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let is_hashed = |path: &PathBuf| {
         let parts = path
@@ -201,7 +201,7 @@ fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// A number that changes with the content of any of the files.
+/// Hashes the contents of all configured TLS files, to detect changes.
 pub fn digest(config: &TlsConfig) -> u128 {
     let own = config
         .server

@@ -1,8 +1,8 @@
 //! Leaf certificates that OpenSSL accepts and webpki refuses: X.509 version 1, as `openssl x509 -req` makes it, and
 //! `CA:TRUE`, as `openssl req -x509` makes it.
 //!
-//! webpki gets a copy without that property, so it still checks chain, dates, usage and constraints. The issuer's
-//! signature is checked over the original, from which the copy is derived.
+//! webpki receives a copy converted to version 3 or stripped of `CA:TRUE`, so it still checks chain, dates, usage and
+//! constraints. The issuer's signature is verified against the original certificate.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -36,7 +36,7 @@ impl NormalizedLeaf {
         })
     }
 
-    /// The algorithms with which a chain from the copy must be verified.
+    /// Returns signature algorithms that verify the original certificate's bytes in place of the normalized copy.
     pub fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
         SUPPORTED
             .all

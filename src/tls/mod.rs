@@ -5,8 +5,8 @@
 //!                         ▲ replaced whole when settings or files change; connections keep the one that they began with
 //! ```
 //!
-//! `files` reads certificates and keys, `trust` judges the other side's, `suites` reads OpenSSL's names, and [`authority`]
-//! makes certificates for trying things out.
+//! `files` reads certificates and keys, `trust` verifies the peer's certificate, `suites` parses OpenSSL's cipher names, and
+//! [`authority`] creates test certificates.
 
 mod algorithms;
 pub mod authority;
@@ -36,16 +36,16 @@ pub use self::transport::Stream;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;
 
-/// The first byte of every TLS handshake, and of nothing else that a node is sent.
+/// The first byte of a TLS handshake. No other protocol that a node accepts starts with it.
 pub const HANDSHAKE: u8 = 0x16;
-/// What the log says of a handshake on a plain port.
+/// The log message for a TLS handshake on a plaintext port.
 pub const UNEXPECTED_TLS: &str = "it speaks TLS, and this port does not";
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the files are looked at.
+/// The interval at which the TLS files are polled for changes.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Why TLS cannot be had with some settings: one line that names the file or the setting, and the cause.
+/// A TLS configuration error: one line that names the file or setting, and the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(String);
@@ -53,19 +53,19 @@ pub struct TlsError(String);
 /// The kind of caller that a port expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Party {
-    /// Clients, whose certificates are asked for as `tls-auth-clients` says.
+    /// Clients. `tls-auth-clients` determines whether they need a certificate.
     Client,
-    /// Other nodes, which must show one.
+    /// Other nodes, which must present a certificate.
     Peer,
-    /// Prometheus and health probes, which show none.
+    /// Prometheus and health probes, which present no certificate.
     Admin,
 }
 
-/// A connection that is not served.
+/// A rejected connection.
 pub struct Refused {
-    /// `UnexpectedEof` if it ended without a word, as probes do; any other error is worth a line in the log.
+    /// `UnexpectedEof` if the peer closed without sending data, as probes do. Other errors should be logged.
     pub error: io::Error,
-    /// Its socket, if nothing was read from it.
+    /// The socket, if nothing was read from it.
     pub socket: Option<TcpStream>,
 }
 
@@ -78,7 +78,7 @@ impl From<io::Error> for Refused {
     }
 }
 
-/// The TLS of a node.
+/// A node's reloadable TLS state.
 #[derive(Default)]
 pub struct Tls {
     /// None while nothing uses TLS.
@@ -90,7 +90,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads the files and goes by these settings from now on; after an error everything is as it was.
+    /// Loads the files and applies `config`. On error, the previous configuration stays in effect.
     pub fn configure(&self, config: &TlsConfig) -> Result<(), TlsError> {
         let mut source = self.source.lock();
         let read = config
@@ -107,7 +107,7 @@ impl Tls {
         Ok(())
     }
 
-    /// When the first of the certificates that this node depends on expires, in seconds since the epoch.
+    /// Returns the earliest expiry of the certificates that this node depends on, in seconds since the epoch.
     pub fn expires(&self) -> Option<u64> {
         self.contexts
             .load()
@@ -115,12 +115,12 @@ impl Tls {
             .map(|contexts| contexts.expires)
     }
 
-    /// Counts an unencrypted connection of a peer, until the answer is dropped.
+    /// Counts an unencrypted peer connection until the returned guard is dropped.
     pub fn count_plain_link(&self) -> Arc<()> {
         self.plain_links.clone()
     }
 
-    /// The number of unencrypted peer connections.
+    /// Returns the number of unencrypted peer connections.
     pub fn plain_links(&self) -> u64 {
         Arc::strong_count(&self.plain_links) as u64 - 1
     }
@@ -139,8 +139,8 @@ impl Tls {
         }
     }
 
-    /// Answers the digest of the files. They are read only if it was `seen` a moment ago as well: a certificate and its key
-    /// are seldom replaced in one step.
+    /// Reloads changed files, and returns their digest. It waits until the digest equals `seen` from the previous poll, because a
+    /// certificate and its key are rarely replaced atomically.
     fn reload(&self, seen: Option<u128>) -> Option<u128> {
         let mut source = self.source.lock();
         let (config, read) = source.as_mut()?;
@@ -186,7 +186,7 @@ impl Tls {
         required: Requirement,
     ) -> Result<Stream, Refused> {
         let mut first = [0];
-        // A plain client may be silent for as long as it likes.
+        // A plaintext client may stay idle indefinitely before its first request.
         let silence = if required == Requirement::Yes {
             HANDSHAKE_TIMEOUT
         } else {
@@ -219,7 +219,7 @@ impl Tls {
         })
     }
 
-    /// Begins TLS with another node.
+    /// Runs the TLS handshake on an outgoing connection to another node.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
         let connector = TlsConnector::from(self.loaded()?.dialling.clone());
         let stream = connector

@@ -1,5 +1,5 @@
-//! `tls-protocols`, `tls-ciphersuites` and `tls-ciphers`, which are written in OpenSSL's words. What rustls does not have
-//! (versions before 1.2, CBC, key exchange without forward secrecy) is passed over, as long as something is left.
+//! Parses `tls-protocols`, `tls-ciphersuites` and `tls-ciphers`, which use OpenSSL's syntax. Entries that rustls does not support
+//! (versions before 1.2, CBC, key exchange without forward secrecy) are ignored, provided that a supported one remains.
 
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
@@ -7,13 +7,14 @@ use rustls::crypto::ring::cipher_suite as suite;
 
 use super::TlsError;
 
-/// The algorithms there are. ring has no post-quantum key exchange; aws-lc has, but is a far larger C library to build.
+/// Returns the `ring` crypto provider. It lacks post-quantum key exchange; aws-lc has that, but is a far larger C library to
+/// build.
 #[allow(deprecated, reason = "rustls marks ring so for that lack alone")]
 pub fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// The suites that these settings leave, best first. A version without suites is not spoken.
+/// Returns the cipher suites that the settings enable, in order of preference. A TLS version without suites is disabled.
 pub fn chosen(
     protocols: &str,
     for_13: &str,
@@ -87,7 +88,7 @@ fn of_12() -> [Named; 6] {
     ]
 }
 
-/// Whether a word of a cipher list stands for the suite of this name.
+/// Returns whether the OpenSSL cipher keyword `word` matches the suite `name`.
 fn stands_for(word: &str, name: &str) -> bool {
     match word {
         "DEFAULT" | "ALL" | "HIGH" | "TLSv1.2" | "ECDHE" | "EECDH" | "ECDH" | "kECDHE"
@@ -99,7 +100,8 @@ fn stands_for(word: &str, name: &str) -> bool {
     }
 }
 
-/// Goes through a list as ciphers(1) describes it: `-` takes out, `!` for good, `+` moves to the end, `A+B` is both.
+/// Evaluates a cipher list as in ciphers(1): `-` removes, `!` removes permanently, `+` moves to the end, and `A+B` must match
+/// both.
 fn select(
     setting: &str,
     list: &str,
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_choose_and_order_suites() {
+    fn openssl_cipher_lists_select_and_order_suites() {
         for (list, expected) in [
             ("DEFAULT:!MEDIUM", &[0, 1, 2, 3, 4, 5][..]),
             ("HIGH:!aNULL:!CHACHA20:CHACHA20:+AES256", &[4, 5, 0, 1]),
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_leave_nothing_are_named() {
+    fn a_setting_that_enables_no_cipher_suite_is_named_in_the_error() {
         for (protocols, for_13, for_12, named) in [
             ("TLSv1.1", "", "", "tls-protocols"),
             ("SSLv3", "", "", "tls-protocols"),

@@ -1,4 +1,4 @@
-//! A connection that is encrypted or not.
+//! A connection with optional TLS.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -10,24 +10,22 @@ use tokio_rustls::TlsStream;
 
 use super::trust::common_name;
 
-/// A socket with or without TLS. What TLS has taken and the socket has not goes out while the
-/// stream is read, so a task that writes and then waits for input need not flush.
+/// A socket with or without TLS. Reading also flushes buffered TLS output, so a task that writes and then waits for input need
+/// not flush.
 pub enum Stream {
-    /// Not encrypted.
     Plain(TcpStream),
     /// A client of the Unix socket.
     Unix(UnixStream),
-    /// After its handshake.
+    /// A TLS connection whose handshake is complete.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// Whether it is encrypted.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    /// The TCP socket below it.
+    /// Returns the underlying TCP socket.
     pub fn socket(&self) -> io::Result<&TcpStream> {
         match self {
             Stream::Plain(socket) => Ok(socket),
@@ -36,7 +34,7 @@ impl Stream {
         }
     }
 
-    /// The common name in the other side's certificate, if it has shown one.
+    /// Returns the common name in the peer's certificate, if it presented one.
     pub fn common_name(&self) -> Option<Vec<u8>> {
         let Stream::Tls(stream) = self else {
             return None;
@@ -44,7 +42,7 @@ impl Stream {
         common_name(stream.get_ref().1.peer_certificates()?.first()?)
     }
 
-    /// Bytes that both ends of this TLS session know, and no other session has (RFC 9266); none without TLS.
+    /// Returns the channel binding (RFC 9266), which is unique to this TLS session and known to both ends. Empty without TLS.
     pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
         const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
         let Stream::Tls(stream) = self else {
@@ -97,7 +95,8 @@ impl AsyncRead for Stream {
             let _ = stream.as_mut().poll_flush(cx)?;
         }
         match stream.poll_read(cx, buf) {
-            // Most clients close without telling TLS. Requests and frames say their own length, so none is cut short unseen.
+            // Most clients close without a TLS `close_notify`. Requests and frames carry their own length, so truncation is still
+            // detected.
             Poll::Ready(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {
                 Poll::Ready(Ok(()))
             }

@@ -1,7 +1,7 @@
-//! Verifies the other side's certificate. As in Redis the authority counts, and by default host names do not.
+//! Verifies the peer's certificate. As in Redis, the issuing authority is checked, and by default the host name is not.
 //!
-//! webpki builds and checks the chain. As in OpenSSL, a certificate that is itself trusted needs none; `leaf` handles two
-//! more kinds that webpki refuses.
+//! webpki builds and checks the chain. As in OpenSSL, a directly trusted certificate needs no chain. `leaf` handles two more
+//! kinds of certificate that webpki rejects.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
@@ -50,7 +50,7 @@ impl Authority {
     }
 }
 
-/// How many trusted authorities may stand above each other. Two that have signed each other would be followed for ever.
+/// The maximum length of a chain of trusted authorities. It prevents an endless loop on cross-signed ones.
 const MAX_DEPTH: usize = 6;
 
 impl Trust {
@@ -63,7 +63,7 @@ impl Trust {
         }
     }
 
-    /// Lets clients come without a certificate; one that is shown must still be good.
+    /// Makes client certificates optional. A certificate that is presented must still be valid.
     pub fn optional(self) -> Trust {
         Trust {
             mandatory: false,
@@ -86,7 +86,7 @@ impl Trust {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), Error> {
-        // An anchor of webpki has no dates.
+        // webpki does not check the validity period of trust anchors, so filter them here.
         let anchors: Vec<TrustAnchor> = self
             .authorities
             .iter()
@@ -137,7 +137,7 @@ impl Trust {
         Err(why.into())
     }
 
-    /// The first unsupported key or signature in a chain or its trusted issuers.
+    /// Returns the first unsupported key or signature in a chain or its trusted issuers.
     fn defect(&self, leaf: Certificate, chain: &[CertificateDer]) -> Option<CertificateDefect> {
         let chain = chain
             .iter()
@@ -149,8 +149,8 @@ impl Trust {
         })
     }
 
-    /// Whether `now` lies within the dates of a certificate and of the trusted authorities above it. An authority that was
-    /// renewed under its name may be trusted twice; the new one vouches only for what its own key has signed.
+    /// Returns whether a certificate and its trusted issuers are valid at `now`. If a renewed CA and its expired predecessor
+    /// share a name, the renewed one counts only for certificates that its key signed.
     fn is_in_force(&self, certificate: &Certificate, now: UnixTime, depth: usize) -> bool {
         let body = &certificate.tbs_certificate;
         if !(beginning(certificate)..=expiry(certificate)).contains(&now.as_secs()) {
@@ -181,7 +181,7 @@ impl Trust {
         all.filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
     }
 
-    /// When the first certificate of a chain expires, or the authority behind it; in seconds since the epoch.
+    /// Returns the earliest expiry in a chain or of its trusted issuer, in seconds since the epoch.
     pub fn expiry_of(&self, chain: &[CertificateDer]) -> u64 {
         let chain: Vec<Certificate> = chain
             .iter()
@@ -198,7 +198,7 @@ impl Trust {
             .unwrap_or_default()
     }
 
-    // rustls' own two functions for these read the certificate with webpki, which refuses version 1.
+    // rustls' signature helpers parse the certificate with webpki, which rejects X.509 version 1, so they are reimplemented here.
     fn verify_tls12(
         &self,
         message: &[u8],
@@ -229,8 +229,8 @@ impl Trust {
 
 type Signed = Result<HandshakeSignatureValid, Error>;
 
-/// Whether a trusted certificate may sign others, as OpenSSL judges it. webpki does not ask, so a client whose own
-/// certificate is trusted could make one for any user.
+/// Returns whether a trusted certificate may act as a CA, by OpenSSL's rules. webpki does not check this, so a client with a
+/// directly trusted certificate could otherwise issue one for any user.
 fn is_authority(certificate: &Certificate) -> bool {
     let body = &certificate.tbs_certificate;
     match (
@@ -294,7 +294,7 @@ fn expiry(certificate: &Certificate) -> u64 {
         .as_secs()
 }
 
-/// The first common name of a certificate's subject.
+/// Returns the first common name of a certificate's subject.
 pub fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
     let subject = Certificate::from_der(certificate)
         .ok()?

@@ -1,4 +1,4 @@
-//! Nodes that return at other addresses, also at each other's: see rule 15 (identity).
+//! Nodes that restart at new or swapped addresses: see rule 15 (identity).
 
 use std::fs;
 use std::mem::swap;
@@ -16,7 +16,7 @@ fn swap_addresses(cluster: &mut Cluster, one: usize, other: usize) {
     swap(&mut one.admin_port, &mut other.admin_port);
 }
 
-/// The members that a node takes for live, itself included.
+/// Returns the names of the members that `node` considers live, including itself.
 fn live(node: &Node) -> Vec<String> {
     let members = node.wire().say("DYNAMO.NODES");
     let live = members
@@ -28,7 +28,7 @@ fn live(node: &Node) -> Vec<String> {
     names
 }
 
-/// Waits until each node reaches all others, and all owners take a write through it.
+/// Waits until each node reaches all others and can write to all owners of a key.
 fn wait_until_healed(nodes: &mut [Node]) {
     let count = nodes.len();
     let write = format!("DYNAMO.WITH W {} SET k v", count.min(3));
@@ -48,7 +48,7 @@ fn start_and_heal(nodes: &mut [Node]) {
     wait_until_healed(nodes);
 }
 
-/// A strict cluster that holds a key. Its nodes will start without `join`.
+/// Starts a cluster with strict quorums and one key. Its nodes restart without `--join`.
 fn cluster_of(count: usize, place: impl Fn(&mut Node)) -> Cluster {
     let mut cluster = Cluster::placed(count, &STRICT, place);
     wait_until_healed(&mut cluster.nodes);
@@ -58,7 +58,7 @@ fn cluster_of(count: usize, place: impl Fn(&mut Node)) -> Cluster {
     cluster
 }
 
-/// Whether a subcommand succeeds, and what it prints.
+/// Runs a subcommand, and returns whether it succeeded and its output.
 fn tool(node: &Node, words: &[&str]) -> (bool, String) {
     let output = program()
         .args(words)
@@ -72,11 +72,11 @@ fn tool(node: &Node, words: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn a_node_at_the_address_of_another_member_does_not_count_for_both() {
+fn a_node_at_another_members_address_is_not_counted_twice_in_a_quorum() {
     let mut cluster = cluster_of(3, |_| {});
     cluster.nodes.iter_mut().for_each(Node::kill);
     swap_addresses(&mut cluster, 0, 1);
-    // It has dialled all members before it serves.
+    // A node tries to connect to all members before it serves clients.
     let alone = cluster.nodes[0].serve();
     assert_eq!(live(alone), ["node-1"]);
     let reply = alone.wire().say("SET k new");
@@ -84,7 +84,7 @@ fn a_node_at_the_address_of_another_member_does_not_count_for_both() {
     alone.wait_until_it_says("this address leads to the dialling node itself");
 }
 
-/// The second node takes the address of the third, which then returns at a new one.
+/// Restarts the second node at the third node's address, then the third node at a new address.
 fn displace_the_third(cluster: &mut Cluster, meanwhile: impl Fn(&Node)) {
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
     swap_addresses(cluster, 1, 2);
@@ -102,7 +102,7 @@ fn displace_the_third(cluster: &mut Cluster, meanwhile: impl Fn(&Node)) {
 }
 
 #[test]
-fn a_member_whose_address_was_taken_is_missed_and_can_return() {
+fn a_member_whose_address_was_taken_is_reported_down_and_can_rejoin() {
     let mut cluster = cluster_of(3, |_| {});
     displace_the_third(&mut cluster, |first| {
         let taken = "the node at this address is node-2";
@@ -118,7 +118,7 @@ fn a_member_whose_address_was_taken_is_missed_and_can_return() {
 }
 
 #[test]
-fn two_nodes_that_swap_addresses_meet_although_each_has_restarted_alone() {
+fn two_nodes_that_swap_addresses_reconnect_after_separate_restarts() {
     let mut cluster = cluster_of(2, |_| {});
     cluster.nodes.iter_mut().for_each(Node::kill);
     swap_addresses(&mut cluster, 0, 1);
@@ -130,11 +130,11 @@ fn two_nodes_that_swap_addresses_meet_although_each_has_restarted_alone() {
 }
 
 #[test]
-fn nodes_that_all_move_and_meet_in_two_groups_become_one_cluster() {
+fn nodes_that_all_change_address_reconnect_through_partial_join_lists() {
     let mut cluster = cluster_of(4, |_| {});
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes.iter_mut().for_each(Node::move_elsewhere);
-    // Only the second knows both groups, and it has met the first before the others start.
+    // Only the second node has seeds in both pairs of nodes, and it connects to the first before the other pair starts.
     for (at, seed) in [(1, 0), (1, 2), (3, 2)] {
         let address = format!("127.0.0.1:{}", cluster.nodes[seed].peer_port);
         cluster.nodes[at]
@@ -149,7 +149,7 @@ fn nodes_that_all_move_and_meet_in_two_groups_become_one_cluster() {
 
 #[test]
 #[ignore = "needs unshare, as root"]
-fn host_names_that_resolve_anew_lead_to_the_right_members() {
+fn members_reconnect_when_their_host_names_resolve_to_new_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let (hosts, wrapper) = (dir.path().join("hosts"), dir.path().join("with-hosts"));
     let script = format!(
@@ -157,7 +157,8 @@ fn host_names_that_resolve_anew_lead_to_the_right_members() {
         hosts.display(),
         program().get_program().display()
     );
-    // Another process writes the executable: a child of a parallel test could inherit it open, and it would be "busy".
+    // `install` writes the executable. If this process did, a parallel test's child could inherit the descriptor and cause
+    // ETXTBSY.
     let source = dir.path().join("script");
     fs::write(&source, script).unwrap();
     let installed = Command::new("install").args([&source, &wrapper]).status();
@@ -189,7 +190,7 @@ fn host_names_that_resolve_anew_lead_to_the_right_members() {
     move_to(&mut nodes, [2, 3], true);
     start_and_heal(&mut nodes);
 
-    // The names follow the nodes late.
+    // The host names are updated only after the nodes have restarted at their new addresses.
     move_to(&mut nodes, [3, 2], true);
     for node in &mut nodes {
         assert_eq!(live(node.serve()).len(), 1);
@@ -197,7 +198,7 @@ fn host_names_that_resolve_anew_lead_to_the_right_members() {
     resolve([3, 2]);
     wait_until_healed(&mut nodes);
 
-    // Only one name for all nodes follows them.
+    // Only the shared host name `all.test` is updated to the new addresses.
     move_to(&mut nodes, [3, 2], false);
     start_and_heal(&mut nodes);
     move_to(&mut nodes, [4, 5], false);
@@ -211,7 +212,7 @@ mod long {
 
     use super::*;
 
-    /// Runs 0.2.0 on the node of this name.
+    /// Starts three nodes, of which the named one runs version 0.2.0.
     fn with_0_2_0(name: &str) -> Cluster {
         let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
         let former = former.expect("REDYNAMO_FORMER names a build of 0.2.0 (commit 47040cb)");
@@ -222,7 +223,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
-    fn a_node_of_0_2_0_gets_no_link_to_another_member_than_it_dials() {
+    fn a_0_2_0_node_that_reaches_the_wrong_member_at_an_address_is_refused() {
         let mut cluster = with_0_2_0("node-1");
         displace_the_third(&mut cluster, |_| {});
         wait_until_healed(&mut cluster.nodes);
@@ -230,7 +231,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
-    fn a_node_of_0_2_0_does_not_count_for_the_member_whose_address_it_has() {
+    fn a_0_2_0_node_is_not_mistaken_for_the_member_whose_address_it_took() {
         let mut cluster = with_0_2_0("node-2");
         cluster.nodes[1..].iter_mut().for_each(Node::kill);
         swap_addresses(&mut cluster, 1, 2);

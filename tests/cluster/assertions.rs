@@ -1,4 +1,4 @@
-//! Assertions in real nodes: all are on in tests, and one that fails stops its node.
+//! Invariant checks are enabled in test nodes, and a failed check stops the node.
 
 use std::io::{BufRead, BufReader, Read, Write, stdin, stdout};
 use std::panic::catch_unwind;
@@ -13,11 +13,11 @@ use redynamo::{log, runtime};
 use super::process::{Node, eventually};
 use super::wire::{Value, Wire};
 
-/// The flags of the node that this test binary is to be, one a line.
+/// The environment variable that makes this test binary run as a node. It holds one argument per line.
 const FLAGS: &str = "ASSERTING_NODE";
 
 #[test]
-fn the_nodes_of_tests_check_their_invariants() {
+fn invariant_checks_are_on_in_tests_and_off_by_default() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "n", &[]);
     let setting = node.serve().wire().say("CONFIG GET check-invariants");
@@ -26,7 +26,7 @@ fn the_nodes_of_tests_check_their_invariants() {
     assert!(!default.config().check_invariants);
 }
 
-/// No input makes an assertion fail, so the node runs inside this test binary, beside a thread that fails one.
+/// No client input can violate an invariant, so the node runs inside this test binary, where a thread triggers the failure.
 #[test]
 fn a_failed_assertion_stops_its_node_and_nothing_more_is_committed() {
     if let Ok(flags) = std::env::var(FLAGS) {
@@ -85,8 +85,7 @@ fn a_failed_assertion_stops_its_node_and_nothing_more_is_committed() {
     assert_eq!(wire.say("GET after"), Value::Nil);
 }
 
-/// Fails an assertion at the first line of the standard input. Until that input ends the log is blocked, which keeps the
-/// process between the failure and its end.
+/// Runs a node, and fails an assertion when a line arrives on stdin. Blocks the log until stdin closes, which delays the exit.
 fn serve_and_fail(flags: &str) {
     let sources = Sources {
         flags: flags.lines().map(str::to_owned).collect(),

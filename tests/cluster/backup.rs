@@ -1,4 +1,4 @@
-//! A backup of a node that people write to, taken in by a cluster of another size.
+//! Backups, and restores into the same cluster or into one of a different size.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use redynamo::base::rng::Rng;
 use super::process::{Cluster, Node, TIMEOUT, program};
 use super::wire::{Value, Wire};
 
-/// Waits until what was begun with a backup has ended, and answers how it stands.
+/// Waits for the running backup or restore to finish, and returns its status.
 pub fn wait_for_backup(wire: &mut Wire) -> Value {
     let began = Instant::now();
     loop {
@@ -59,7 +59,7 @@ pub fn fill(wire: &mut Wire) {
     assert_eq!(wire.call(&words.collect::<Vec<_>>()), Value::Int(5_000));
 }
 
-/// All data that clients can see.
+/// Reads the data that `fill` wrote, in a form that can be compared.
 pub fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     let mut say = |line: &str| {
@@ -94,7 +94,7 @@ pub fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
     seen
 }
 
-/// All texts in a reply, however deep.
+/// Collects all strings in a reply, recursively.
 fn collect(value: &Value, texts: &mut Vec<String>) {
     match value {
         Value::Many(items) => items.iter().for_each(|item| collect(item, texts)),
@@ -112,8 +112,7 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without_what_was_deleted()
-{
+fn a_restore_into_a_larger_cluster_preserves_siblings_and_deletions() {
     let dir = tempfile::tempdir().unwrap();
     let mut old = Node::new(dir.path(), "old", &["--partitions", "16"]);
     let mut wire = old.serve().wire();
@@ -150,7 +149,7 @@ fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without
     assert_eq!(wire.say("DYNAMO.RESTORE nightly"), Value::from("OK"));
     let restored = wait_for_backup(&mut wire);
     assert_eq!(restored.field("stage").text(), "restored", "{restored:?}");
-    // Two of three owners have all of it, whichever is asked.
+    // The restored data is on a quorum of owners, so it survives the loss of a node.
     new.nodes[1].kill();
     for node in [0, 2] {
         assert!(
@@ -162,7 +161,7 @@ fn a_backup_is_restored_into_a_cluster_of_another_size_with_siblings_and_without
 }
 
 #[test]
-fn what_was_deleted_comes_back_when_its_backup_is_written_anew_and_what_is_there_stays() {
+fn a_restore_as_new_writes_recovers_deleted_keys_and_keeps_existing_keys() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
     let mut wire = cluster.nodes[0].wire();
     fill(&mut wire);
@@ -208,7 +207,7 @@ fn what_was_deleted_comes_back_when_its_backup_is_written_anew_and_what_is_there
 }
 
 #[test]
-fn a_backup_that_was_restored_and_deleted_again_is_refused_before_anything_is_done() {
+fn repeating_a_plain_restore_after_flushall_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let [mut old, mut new] = ["old", "new"].map(|name| Node::new(dir.path(), name, &[]));
     let mut wire = old.serve().wire();
@@ -236,9 +235,9 @@ fn a_backup_that_was_restored_and_deleted_again_is_refused_before_anything_is_do
     assert_eq!(wire.say("GET string:42"), Value::from("42"));
 }
 
-/// Where every key has one owner, all nodes' files are needed.
+/// With one replica per key, a restore needs the backup files of all nodes.
 #[test]
-fn one_command_backs_up_a_cluster_and_its_files_together_are_restored_into_one_of_another_size() {
+fn a_cluster_wide_backup_can_be_restored_into_a_smaller_cluster() {
     let words = [
         "--partitions",
         "16",
@@ -287,9 +286,9 @@ fn one_command_backs_up_a_cluster_and_its_files_together_are_restored_into_one_o
     assert!(seen(&mut new.nodes[0].wire()) == before);
 }
 
-/// Nodes are not backed up at one moment: what one file has, another may have seen gone.
+/// Nodes are backed up at different times, so one file can hold a key whose deletion another file records.
 #[test]
-fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
+fn keys_deleted_between_the_backups_of_two_nodes_stay_deleted() {
     let old = Cluster::of(3, &["--partitions", "16"]);
     let mut wires: Vec<Wire> = old.nodes.iter().map(Node::wire).collect();
     for (key, member) in (0..20).flat_map(|key| (0..30).map(move |member| (key, member))) {
@@ -305,7 +304,7 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
         assert_eq!(wire.say("DYNAMO.WITH W 3 SET last 1"), Value::from("OK"));
         assert_eq!(wire.say("DYNAMO.BACKUP b"), Value::from("OK"));
         assert_eq!(wait_for_backup(wire).field("stage").text(), "written");
-        // The first members go, then all of a set, and strings in front, in the middle and behind.
+        // Between backups, delete some set members, whole sets and strings across the key range.
         for key in (0..20).filter(|key| key % 3 == at) {
             wire.say(&format!("DYNAMO.WITH W 3 SREM set:{key} 0 1 2"));
             wire.say(&format!(
@@ -318,7 +317,7 @@ fn what_was_deleted_between_the_backups_of_two_nodes_stays_deleted() {
             &new.dir.join("backups/b"),
         );
     }
-    // The last file is the latest: it has what there was before the last deletions.
+    // The restore must match the newest file, which was written before the last round of deletions.
     let mut new = new;
     let mut wire = new.serve().wire();
     assert_eq!(wire.say("DYNAMO.RESTORE b"), Value::from("OK"));
@@ -349,7 +348,7 @@ pub fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_new_node_may_find_a_backup_in_its_directory() {
+fn a_backup_copied_in_before_the_first_start_can_be_restored() {
     let dir = tempfile::tempdir().unwrap();
     let mut old = Node::new(dir.path(), "old", &[]);
     let mut wire = old.serve().wire();
@@ -368,9 +367,9 @@ fn a_new_node_may_find_a_backup_in_its_directory() {
     );
 }
 
-/// No node has to have had everything when its file was written, and a stand-in never has.
+/// A single node's backup may lack writes, so the restore must merge the files of all nodes.
 #[test]
-fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
+fn a_restore_as_new_writes_merges_the_backup_files_of_all_nodes() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
     let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
     wires[0].say("RPUSH list a b c");
@@ -390,7 +389,7 @@ fn keys_are_written_anew_as_the_files_of_all_nodes_have_them_together() {
     }
     assert_eq!(wires[0].say("FLUSHALL"), Value::from("OK"));
     wires[0].say("SET string:0:1 mine");
-    // The first file has the least, and the last node need not have any.
+    // The node that receives the restore command needs no backup file of its own.
     std::fs::remove_dir_all(cluster.nodes[2].dir.join("backups")).unwrap();
     let port = cluster.nodes[2].port.to_string();
     let run = program()

@@ -1,11 +1,11 @@
-//! The fast paths of real nodes: changes in batches, and reads under leases.
+//! Batched replication and read leases on real nodes.
 
 use super::process::{Cluster, SPREAD, eventually, signal};
 use super::wire::{Value, request};
 
 const DEPTH: i64 = 2_000;
 
-/// A key that the node at a place coordinates.
+/// Returns a key that the node at index `place` coordinates.
 pub fn key_of(cluster: &Cluster, place: usize) -> String {
     let mut wire = cluster.nodes[place].wire();
     let mut is_own = |key: &String| {
@@ -19,7 +19,8 @@ pub fn key_of(cluster: &Cluster, place: usize) -> String {
         .unwrap()
 }
 
-/// The founder is among the coordinators, with partitions that nobody has ever claimed.
+/// Waits until a node reads `key` under a lease. This must also work on the founding node, whose partitions were never taken
+/// over.
 fn await_leases(cluster: &Cluster, place: usize, key: &str) {
     let (node, name) = (&cluster.nodes[place], "redynamo_leased_reads_total");
     let before = node.figure(name);
@@ -55,7 +56,7 @@ fn a_pipeline_on_one_key_is_evaluated_in_order_and_replicated_in_a_few_batches()
 }
 
 #[test]
-fn a_coordinator_that_was_stopped_under_leases_reads_what_was_written_meanwhile() {
+fn a_suspended_lease_holder_serves_no_stale_read_when_it_resumes() {
     let cluster = Cluster::of(3, &[SPREAD, ["--strict-databases", "all"]].concat());
     let key = key_of(&cluster, 1);
     let (mut reader, mut writer) = (cluster.nodes[1].wire(), cluster.nodes[0].wire());
@@ -65,14 +66,14 @@ fn a_coordinator_that_was_stopped_under_leases_reads_what_was_written_meanwhile(
     eventually("another node coordinates", || {
         writer.call(&["SET", &key, "new"]) == Value::from("OK")
     });
-    // It finds this request before anything else when it goes on.
+    // The suspended node finds this read waiting as soon as it resumes.
     reader.send(&request(&["GET", &key])).unwrap();
     signal(cluster.nodes[1].pid(), "CONT");
     assert_ne!(reader.read().unwrap(), Value::from("old"));
 }
 
 #[test]
-fn the_setting_turns_leases_off() {
+fn config_set_can_disable_read_leases() {
     let cluster = Cluster::of(3, &SPREAD);
     let (key, node) = (key_of(&cluster, 2), &cluster.nodes[2]);
     await_leases(&cluster, 2, &key);

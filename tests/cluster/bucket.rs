@@ -1,4 +1,4 @@
-//! Backups in a bucket or a shared directory, on a schedule, and with everything that can go wrong on the way.
+//! Backups to an S3 bucket or a shared directory: schedules, restores and failures.
 
 mod mock;
 mod roles;
@@ -61,7 +61,7 @@ pub fn succeeds(node: &Node, line: &str) -> Output {
     output
 }
 
-/// The command fails with one line, and no secret is shown or logged.
+/// Asserts that a subcommand fails with a one-line error, and neither prints nor logs a secret.
 #[track_caller]
 pub fn fails(node: &Node, line: &str, because: &str) {
     let output = run(node, line);
@@ -89,7 +89,7 @@ pub fn names(node: &Node) -> Vec<String> {
         .collect()
 }
 
-/// Enough for two parts, with a value that is larger than one.
+/// Writes enough data for a two-part upload, and returns a value that exceeds the part size.
 fn fill_large(node: &Node) -> Value {
     let mut wire = node.wire();
     for key in 0..50 {
@@ -154,7 +154,7 @@ fn a_bucket_is_restored_into_larger_and_smaller_clusters_while_a_client_writes()
 }
 
 #[test]
-fn a_large_file_moves_in_parts_through_a_bucket_that_fails_each_request_at_first() {
+fn a_multipart_backup_succeeds_although_each_request_fails_at_first() {
     let bucket = Mock::start(None);
     let mut attempts = BTreeMap::new();
     bucket.intercept(move |request| {
@@ -192,7 +192,7 @@ fn a_large_file_moves_in_parts_through_a_bucket_that_fails_each_request_at_first
 }
 
 #[test]
-fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
+fn a_failed_backup_reports_its_cause_and_keeps_the_previous_backup() {
     let bucket = Mock::start(None);
     let cluster = cluster(1, &bucket, &["--loglevel", "debug"]);
     let node = &cluster.nodes[0];
@@ -257,7 +257,7 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
 }
 
 #[test]
-fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_asked_for() {
+fn a_damaged_or_incomplete_backup_is_restored_only_with_the_partial_option() {
     let bucket = Mock::start(None);
     let (old, new) = (cluster(3, &bucket, &[]), cluster(1, &bucket, &[]));
     let node = &new.nodes[0];
@@ -305,7 +305,7 @@ fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_as
 }
 
 #[test]
-fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeated() {
+fn a_restore_interrupted_by_a_bucket_error_keeps_its_keys_and_can_be_repeated() {
     let bucket = Mock::start(None);
     let old = cluster(1, &bucket, &[]);
     for key in 0..50 {
@@ -323,7 +323,7 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
         let new = cluster(1, &bucket, &[]);
         let mut wire = new.nodes[0].wire();
         let mut reads = 0;
-        // The verification is the first to read the second range.
+        // Let the verification pass read the file's second byte range, then fail when the restore reads it.
         bucket.intercept(move |request| {
             reads += usize::from(request.range?.0 > 0);
             (reads > 1).then_some(Fault::Refuse(400, "ExpiredToken"))
@@ -367,7 +367,7 @@ fn the_certificate_of_a_bucket_is_verified() {
 }
 
 #[test]
-fn an_expired_authority_does_not_vouch_for_a_bucket() {
+fn a_bucket_certificate_from_an_expired_ca_is_rejected() {
     let [authority_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
     let mut authority = rcgen::CertificateParams::default();
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -413,7 +413,7 @@ fn set_schedule(cluster: &Cluster, schedule: &str) {
     }
 }
 
-/// Follows a schedule until its first backup has expired, then restores the newest one.
+/// Runs scheduled backups until the first has expired, then restores the newest.
 fn rotate(cluster: &Cluster) {
     let node = &cluster.nodes[0];
     node.wire().say("SET key value");

@@ -6,7 +6,8 @@ use super::process::{Cluster, Node, eventually};
 use super::users::ok;
 use super::wire::{Value, Wire, request};
 
-/// With these, a busy machine makes no node look silent, and a cluster deletes an expired key only after 40 s.
+/// Long timeouts that prevent false failure detection on a busy machine. They also delay a cluster's deletion of expired keys by
+/// 40 s.
 const PATIENT: [&str; 6] = [
     "--peer-timeout-ms",
     "40000",
@@ -42,7 +43,8 @@ fn pipeline(wire: &mut Wire, lines: &[&str]) -> Vec<Value> {
     wire.pipeline(&requests.collect::<Vec<_>>())
 }
 
-/// Keys with one tag have one coordinator, so their invalidations keep their order. An unwanted one would come first.
+/// Checks the tracking modes. Invalidations of keys with one hash tag are ordered, so a spurious one would precede the expected
+/// one.
 fn check_modes(node: &Node, writer: &mut Wire, tag: &str) {
     let mut number = 0;
     let mut check = |options: &str, lines: &[&str]| {
@@ -168,17 +170,17 @@ fn check_all(cluster: &Cluster, tags: &[&str]) {
 }
 
 #[test]
-fn clients_of_one_node_are_told_of_changes() {
+fn tracking_clients_receive_invalidations_on_a_single_node() {
     check_all(&Cluster::of(1, &PATIENT), &["a"]);
 }
 
 #[test]
-fn clients_are_told_wherever_a_key_changes() {
+fn tracking_clients_receive_invalidations_for_keys_on_any_node() {
     check_all(&Cluster::of(4, &PATIENT), &["a", "b", "c", "d"]);
 }
 
 #[test]
-fn a_node_that_loses_a_peer_invalidates_all_keys() {
+fn losing_a_peer_invalidates_all_client_side_caches() {
     let mut cluster = Cluster::of(2, &PATIENT);
     let mut client = tracking(&cluster.nodes[0], "");
     assert_eq!(client.say("GET k"), Value::Nil);
@@ -186,7 +188,7 @@ fn a_node_that_loses_a_peer_invalidates_all_keys() {
     assert_eq!(client.read().unwrap(), of_all());
 }
 
-/// The messages are those of Redis 8.8.
+/// The expected messages match Redis 8.8.
 #[test]
 fn subkey_notifications_name_the_fields() {
     let cluster = Cluster::of(

@@ -37,7 +37,7 @@ impl Certificates {
         self.dir.path().join(name).display().to_string()
     }
 
-    /// The names and values of the settings for its files.
+    /// Returns the names and values of the TLS file settings.
     pub fn settings(&self) -> [[String; 2]; 3] {
         [
             ("tls-cert-file", "node.crt"),
@@ -47,7 +47,7 @@ impl Certificates {
         .map(|(name, file)| [name.to_owned(), self.path(file)])
     }
 
-    /// Gives a node the files and a port for TLS, which is answered.
+    /// Configures a node for TLS, and returns its TLS port.
     pub fn equip(&self, node: &mut Node) -> u16 {
         let [port] = free_ports();
         node.words.extend(
@@ -60,7 +60,7 @@ impl Certificates {
         port
     }
 
-    /// A node that serves, and its port for TLS.
+    /// Starts a node, and returns it with its TLS port.
     pub fn node(&self, words: &[&str]) -> (Node, u16) {
         let mut node = Node::new(self.dir.path(), "data", words);
         let port = self.equip(&mut node);
@@ -68,7 +68,7 @@ impl Certificates {
         (node, port)
     }
 
-    /// A client that shows the certificate of one name with the key of another, whether or not they belong together.
+    /// Returns a client configuration that presents the named certificate and key, which need not match.
     pub fn client_of(
         &self,
         version: &'static SupportedProtocolVersion,

@@ -1,10 +1,10 @@
-//! The program as people run it: exit codes, what is printed where, and a cluster on one machine.
+//! The command line: exit codes, output streams and `redynamo local`.
 
 mod support {
     use std::io::Write;
     use std::process::{Output, Stdio};
 
-    /// Runs the program and waits for its end.
+    /// Runs the program to completion.
     pub fn redynamo(words: &[&str], stdin: &str) -> Output {
         let mut command = crate::process::program();
         command
@@ -83,7 +83,7 @@ fn bash_completes_subcommands_flags_and_values() {
         ("leave node-1 --cace", "--cacert"),
         ("layout com", "commit"),
         ("help RedynamoNodeD", "RedynamoNodeDown"),
-        // Nothing is offered, so that bash goes on to file names.
+        // No completions, so that bash falls back to file names.
         ("--dir ''", ""),
     ] {
         let line = format!("COMP_WORDS=(redynamo {typed})");
@@ -126,9 +126,9 @@ fn an_error_in_a_file_is_shown_with_file_line_and_text() {
 }
 
 #[test]
-fn a_container_starts_with_whatever_those_of_redis_start_with() {
+fn the_docker_entrypoint_accepts_the_arguments_of_the_redis_image() {
     let dir = tempfile::tempdir().unwrap();
-    // Each program says its name and its words.
+    // Each stub program prints its name and arguments.
     for name in ["redynamo", "redis-server", "redis-cli"] {
         let path = dir.path().join(name);
         std::fs::write(&path, "#!/bin/sh\necho $(basename $0) $@\n").unwrap();
@@ -200,7 +200,7 @@ fn a_configuration_can_be_checked_without_starting_a_node() {
 }
 
 #[test]
-fn pinging_nobody_fails() {
+fn ping_fails_when_no_node_is_listening() {
     let free = std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -226,7 +226,7 @@ fn pinging_nobody_fails() {
     );
 }
 
-/// A node in the background, ended with the test however that ends.
+/// The pid of a daemonized node, which is killed on drop.
 struct Background(String);
 
 impl Drop for Background {
@@ -237,10 +237,9 @@ impl Drop for Background {
     }
 }
 
-/// As Debian's redis.conf has it; and where Sentinel has the port that metrics would have.
+/// Uses `daemonize yes` as in Debian's redis.conf. The default admin port is occupied, as it would be by a Redis Sentinel.
 #[test]
-fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_what_kept_it_from_that()
- {
+fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
     let dir = tempfile::tempdir().unwrap();
     let port = local::free_ports(2_000);
     let _sentinel = std::net::TcpListener::bind(("127.0.0.1", port + 20_000));
@@ -313,7 +312,7 @@ fn a_node_goes_into_the_background_and_the_command_ends_when_it_serves_or_with_w
     );
 }
 
-/// `redynamo local`, over a stand-in for a node: this test program, told by its words to be one.
+/// Tests `redynamo local` with this test binary acting as a fake node.
 mod local {
     use std::io::{Read, Write};
     use std::net::TcpListener;
@@ -326,12 +325,12 @@ mod local {
     use redynamo::cli::survey::Entrance;
     use tokio::sync::oneshot;
 
-    /// More than any step takes on a busy machine.
+    /// Long enough for a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     type Said = Arc<Mutex<Vec<u8>>>;
 
-    /// The words that make this test program a node.
+    /// Returns the command line that runs this test binary as a fake node.
     fn program() -> Vec<String> {
         let this = std::env::current_exe()
             .unwrap()
@@ -341,17 +340,17 @@ mod local {
         let words = [
             this.as_str(),
             "--exact",
-            "cli::local::stand_in_for_a_node",
+            "cli::local::the_test_binary_can_be_invoked_as_a_fake_node",
             "--nocapture",
             "--",
         ];
         words.map(str::to_owned).to_vec()
     }
 
-    /// A node that answers every connection with PONG until its standard input closes. Without a `--port` among the
-    /// words, as in an ordinary run of the tests, it checks only that it would be found.
+    /// With `--port`, acts as a fake node that replies PONG until stdin closes. In an ordinary test run, only checks that
+    /// `program` names this test.
     #[test]
-    fn stand_in_for_a_node() {
+    fn the_test_binary_can_be_invoked_as_a_fake_node() {
         let words: Vec<String> = std::env::args().collect();
         let Some(port) = words
             .iter()
@@ -389,8 +388,8 @@ mod local {
         std::process::exit(0);
     }
 
-    /// A run of three ports that were free a moment ago, and so were those of the nodes for each other. From a place of
-    /// its own for each test.
+    /// Returns the first of three consecutive free ports whose peer ports are free too. Each test passes a different offset as
+    /// `place`.
     pub fn free_ports(place: u16) -> u16 {
         let first = 10_000 + u16::try_from(std::process::id() % 5_000).unwrap() + place;
         let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -443,7 +442,7 @@ mod local {
     }
 
     #[tokio::test]
-    async fn three_nodes_start_one_may_die_and_the_rest_stop_when_told() {
+    async fn a_local_cluster_survives_a_killed_node_and_stops_on_request() {
         let (plan, port) = plan(3, &[]);
         let said = Said::default();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -526,7 +525,7 @@ mod local {
     }
 }
 
-/// `redynamo local 3` as people run it: the program itself, real nodes.
+/// Tests `redynamo local 3` with the real binary and real nodes.
 mod real_local {
     use std::fs::File;
     use std::path::Path;
@@ -539,7 +538,7 @@ mod real_local {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// The program, ended with the test however that ends; its nodes end with it.
+    /// A `redynamo local` process. Dropping it stops the process and its nodes.
     struct Local {
         child: Child,
         said: tempfile::NamedTempFile,
@@ -649,7 +648,7 @@ mod real_local {
     }
 
     #[test]
-    fn three_nodes_start_one_may_die_and_the_rest_stop_on_ctrl_c() {
+    fn a_local_cluster_survives_a_killed_node_and_stops_on_ctrl_c() {
         let dir = tempfile::tempdir().unwrap();
         let mut local = Local::start(dir.path(), 1_000);
         local.until("3 nodes are ready");
@@ -671,7 +670,7 @@ mod real_local {
         let victim = pid_of(&local.text(), "node-2");
         local.signal(&victim, "KILL");
         local.until("node-2 is dead: signal: 9 (SIGKILL); 2 nodes are left. To bring it back:");
-        // The command that is printed does bring it back.
+        // The printed command must restart the killed node.
         let text = local.text();
         let command = text
             .lines()
@@ -710,7 +709,7 @@ mod real_local {
         local.until_silent();
     }
 
-    /// A child that is not left behind.
+    /// A child process that is killed on drop.
     struct Ended(Child);
 
     impl Drop for Ended {
@@ -721,14 +720,14 @@ mod real_local {
     }
 
     #[test]
-    fn nodes_end_in_order_when_their_parent_is_killed() {
+    fn local_nodes_shut_down_when_their_parent_process_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let mut local = Local::start(dir.path(), 2_000);
         local.until("3 nodes are ready");
         local.child.kill().unwrap();
         local.child.wait().unwrap();
         local.until_silent();
-        // The directories are free again, and nothing was lost on the way.
+        // The data directories are unlocked and can be opened again.
         let mut again = Local::start(dir.path(), 3_000);
         again.until("3 nodes are ready");
         let pid = again.child.id().to_string();

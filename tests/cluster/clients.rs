@@ -1,4 +1,4 @@
-//! Clients that connect early, late or in crowds, and a node that outlives its parent process.
+//! Client connections during startup and at the file descriptor limit, SIGHUP, and stray HTTP requests.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use super::process::{Node, TIMEOUT, free_ports, signal};
 use super::wire::{Value, Wire};
 
-/// The first line of what the admin port answers.
+/// Returns the HTTP status line for `path` on the admin port.
 fn asked(node: &Node, path: &str) -> String {
     node.page(path)
         .lines()
@@ -16,7 +16,7 @@ fn asked(node: &Node, path: &str) -> String {
 }
 
 #[test]
-fn a_node_that_waits_to_join_tells_its_clients_and_serves_them_as_soon_as_it_has() {
+fn a_node_replies_loading_until_it_has_joined_the_cluster() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &[]);
     let mut second = Node::new(
@@ -62,7 +62,7 @@ fn a_node_that_waits_to_join_tells_its_clients_and_serves_them_as_soon_as_it_has
 }
 
 #[test]
-fn clients_leave_the_store_the_files_that_it_needs() {
+fn maxclients_is_reduced_to_reserve_file_descriptors_for_storage() {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "poor", &[]);
     node.most_files = Some(300);
@@ -107,7 +107,7 @@ fn clients_leave_the_store_the_files_that_it_needs() {
 }
 
 #[test]
-fn a_hangup_ends_no_node() {
+fn sighup_does_not_stop_a_node() {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "hung-up", &[]);
     node.serve();
@@ -117,9 +117,9 @@ fn a_hangup_ends_no_node() {
     assert_eq!(node.terminate().code(), Some(0));
 }
 
-/// A browser lets any page send this to any port of the machine that it runs on.
+/// Any web page can make a browser send an HTTP POST to a local port.
 #[test]
-fn what_a_web_page_posts_is_run_at_no_port_and_leaves_a_line_in_the_log() {
+fn an_http_post_is_dropped_without_running_commands_and_is_logged() {
     const WARNING: &str = "Possible SECURITY ATTACK detected";
     let parent = tempfile::tempdir().unwrap();
     let [mode] = free_ports();

@@ -1,4 +1,4 @@
-//! Cluster mode: what every node says of the slots, what it answers for its own, and the slot refresh after a change.
+//! Redis Cluster mode: the slot map, per-node key commands, and how clients learn of topology changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::process::{Cluster, Node, TIMEOUT, free_ports};
 use super::wire::{Value, Wire, request};
 
-/// Nodes with both modes.
+/// Starts nodes that each have a standalone port and a cluster-mode port.
 pub(super) fn cluster_of(count: usize) -> Cluster {
     Cluster::placed(count, &[], |node| {
         let [port] = free_ports();
@@ -28,7 +28,7 @@ pub(super) fn modes(cluster: &Cluster) -> Vec<u16> {
     cluster.nodes.iter().map(mode_of).collect()
 }
 
-/// First slot, last slot, port.
+/// Returns the ranges of `CLUSTER SLOTS` as (first slot, last slot, port).
 fn slots(wire: &mut Wire) -> Vec<(i64, i64, u16)> {
     let rows = wire.say("CLUSTER SLOTS");
     let row = |row: &Value| {
@@ -52,7 +52,7 @@ fn owner(slots: &[(i64, i64, u16)], slot: i64) -> u16 {
 }
 
 #[test]
-fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
+fn all_nodes_report_the_same_slot_map_covering_each_slot_once() {
     let cluster = cluster_of(3);
     let views: BTreeSet<Vec<(i64, i64, u16)>> = modes(&cluster)
         .into_iter()
@@ -107,7 +107,7 @@ fn every_node_says_the_same_of_the_slots_and_they_are_covered_once() {
 }
 
 #[test]
-fn each_node_in_cluster_mode_has_its_own_keys_and_takes_all() {
+fn a_node_in_cluster_mode_scans_only_its_own_slots_but_serves_every_key() {
     let cluster = cluster_of(3);
     let mut plain = cluster.nodes[0].wire();
     let mut keys: BTreeSet<String> = (0..200).map(|number| format!("key:{number}")).collect();
@@ -176,9 +176,9 @@ fn each_node_in_cluster_mode_has_its_own_keys_and_takes_all() {
     assert_eq!(plain.say("DBSIZE"), Value::Int(0));
 }
 
-/// Nobody asks anything here: all commands of a client may wait for the node that died.
+/// The notification must be pushed, because all of a client's commands may be waiting for the dead node.
 #[test]
-fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are() {
+fn maintenance_notifications_push_the_new_owners_of_a_dead_nodes_slots() {
     let mut cluster = cluster_of(3);
     let [one, other, dead] = modes(&cluster)[..] else {
         panic!("three nodes")
@@ -233,9 +233,8 @@ fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are
     until_moved(&mut wires[0], "GET key:1");
 }
 
-/// What go-redis does with a cluster by default, as its sources have it (v9.22): every connection
-/// asks for notices, and nobody heeds them. It asks for the slots when it is sent elsewhere, and
-/// else once a minute. Until then it dials the node that had a slot.
+/// Models the default cluster client of go-redis v9.22. It enables maintenance notifications but ignores them, and refreshes its
+/// slot map only after a redirect or once a minute.
 struct GoRedis {
     wires: BTreeMap<u16, Wire>,
     slots: Vec<(i64, i64, u16)>,
@@ -249,7 +248,7 @@ impl GoRedis {
         }
     }
 
-    /// Asks a node, which may be gone.
+    /// Sends a command to a node, which may be down.
     fn ask(&mut self, port: u16, line: &str) -> std::io::Result<Value> {
         let mut wire = match self.wires.remove(&port) {
             Some(wire) => wire,
@@ -294,7 +293,7 @@ impl GoRedis {
 }
 
 #[test]
-fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node() {
+fn a_client_that_ignores_maintenance_notifications_recovers_from_a_dead_node() {
     let mut cluster = cluster_of(3);
     let mut plain = Wire::to(modes(&cluster)[0]);
     let keys: Vec<(String, i64)> = (0..60)
@@ -325,7 +324,7 @@ fn who_heeds_none_of_the_notices_that_it_asked_for_finds_the_keys_of_a_dead_node
 }
 
 #[test]
-fn cluster_clients_are_told_the_port_that_is_announced() {
+fn cluster_slots_and_cluster_nodes_report_the_announced_port() {
     let announced = [
         "--cluster-announce-port",
         "1234",
@@ -342,7 +341,7 @@ fn cluster_clients_are_told_the_port_that_is_announced() {
     assert!(wire.say("CLUSTER NODES").text().contains(" 10.0.0.7:1234@"));
 }
 
-/// Says a line until its answer is a MOVED.
+/// Repeats a command until it returns `MOVED`.
 fn until_moved(wire: &mut Wire, line: &str) -> String {
     let began = Instant::now();
     loop {
@@ -357,7 +356,7 @@ fn until_moved(wire: &mut Wire, line: &str) -> String {
 }
 
 #[test]
-fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
+fn after_a_node_dies_each_connection_gets_one_moved_redirect() {
     let mut cluster = cluster_of(3);
     let (survivor, other) = (mode_of(&cluster.nodes[0]), mode_of(&cluster.nodes[1]));
     let mut wire = Wire::to(survivor);
@@ -422,9 +421,9 @@ fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
     );
 }
 
-/// It may have asked the dead one for the slots, and have given up: redis-rs then dialled that for as long as it lived.
+/// A client's slot refresh may go to the dead node and fail. Without another `MOVED`, redis-rs would keep using that node.
 #[test]
-fn who_does_not_ask_for_the_slots_of_a_dead_node_is_told_again() {
+fn moved_redirects_repeat_until_the_client_refreshes_its_slot_map() {
     let mut cluster = cluster_of(3);
     let [mut wire, mut other] = [0, 1].map(|node| Wire::to(mode_of(&cluster.nodes[node])));
     wire.say("SET key:1 v");
@@ -439,6 +438,6 @@ fn who_does_not_ask_for_the_slots_of_a_dead_node_is_told_again() {
     }
     cluster.nodes[2].serve();
     cluster.wait_until_whole();
-    // The slots are where they were when it connected, but that is not what it was told last.
+    // The slot map is back to its state at connection time, but has changed since this client's last `MOVED`.
     until_moved(&mut other, "GET key:1");
 }

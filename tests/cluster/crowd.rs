@@ -1,4 +1,4 @@
-//! Many clients at once, while nothing is wrong: nobody is turned away.
+//! A healthy cluster serves many concurrent clients without errors.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
@@ -7,22 +7,21 @@ use std::time::{Duration, Instant};
 use super::process::{ALONE, Cluster, TIMEOUT};
 use super::wire::{Value, request};
 
-/// A job is added: a hash of its own, a place in line, a note in a stream. All in different partitions.
+/// A script that adds a job. It writes a hash, a list and a stream in different partitions.
 const ADD: &str = "local id = redis.call('INCR', 'jobs:id') \
                    redis.call('HSET', 'jobs:' .. id, 'data', ARGV[1], 'by', ARGV[1]) \
                    redis.call('LPUSH', 'jobs:wait', id) \
                    redis.call('XADD', 'jobs:events', 'MAXLEN', '~', 50, '*', 'event', 'added', 'id', id) return id";
-/// The next one is taken and done at once.
+/// A script that pops the next job and marks it as done.
 const WORK: &str = "local id = redis.call('RPOPLPUSH', 'jobs:wait', 'jobs:active') if not id then return 0 end \
                     redis.call('HSET', 'jobs:' .. id, 'done', redis.call('HGET', 'jobs:' .. id, 'data')) \
                     redis.call('LREM', 'jobs:active', -1, id) redis.call('ZADD', 'jobs:done', id, id) \
                     return redis.call('HEXISTS', 'jobs:' .. id, 'done')";
 
-/// Scripts of many slots are a queue's whole life: each of their commands goes to a coordinator of its own, all to the same
-/// collections.
-/// Under constant writes digests always differ, which must not fail a quorum read.
+/// Job queues run cross-slot scripts on shared collections. Under constant writes, replica digests always differ, which must not
+/// fail a quorum read.
 #[test]
-fn a_queue_that_many_work_on_turns_nobody_away() {
+fn a_scripted_job_queue_serves_many_concurrent_clients_without_errors() {
     let cluster = Cluster::of(3, &[]);
     let end = Instant::now() + Duration::from_secs(5);
     let done: i64 = scope(|threads| {
@@ -66,9 +65,9 @@ fn a_queue_that_many_work_on_turns_nobody_away() {
     );
 }
 
-/// A database is cleared behind all that its nodes were sent before: the more others write, the longer that takes.
+/// A flush waits for the writes already sent to the nodes, so it takes longer under load.
 #[test]
-fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
+fn a_database_can_be_flushed_under_heavy_write_load() {
     const AT_ONCE: usize = 100;
     let _alone = ALONE
         .lock()
@@ -131,7 +130,7 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
                 written.load(Ordering::Relaxed)
             );
         });
-        // Whatever came of it, the others have to end.
+        // Stop the writers even if the flushing thread panicked.
         let emptied = emptying.join();
         stop.store(true, Ordering::Relaxed);
         emptied.unwrap();

@@ -1,4 +1,5 @@
-//! Bits flip in the files of running and stopped nodes. No client gets a wrong answer, and no only copy is thrown away.
+//! Bit flips in the files of running and stopped nodes. Clients never get wrong data, and the last copy of any data is never
+//! discarded.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,7 +13,7 @@ use super::wire::{Value, Wire, request};
 
 const WORDS: &[&str] = &["--partitions", "8", "--peer-timeout-ms", "5000"];
 const KEYS: usize = 40;
-/// Lengths of values that lie in their row, in pages, and in a blob.
+/// Lengths of values that are stored inline, in pages and in a blob file.
 const SMALL: usize = 2_000;
 const PAGED: usize = 100_000;
 const BLOB: usize = 4_300_000;
@@ -76,7 +77,7 @@ fn coordinator_of(cluster: &Cluster, key: &str) -> usize {
         .unwrap()
 }
 
-/// Whether `INFO` has all these lines.
+/// Returns whether `INFO` contains all of `lines`.
 fn says(node: &Node, lines: &[&str]) -> bool {
     let info = Wire::open(node.port).and_then(|mut wire| wire.try_call(&["INFO", "everything"]));
     info.is_ok_and(|info| {
@@ -97,7 +98,7 @@ fn await_health(node: &Node) {
     eventually("it has healed", || says(node, &healthy));
 }
 
-/// Also moves all rows into tables.
+/// Runs a scrub to completion, which also flushes all rows to sorted tables.
 fn scrub(node: &Node) {
     assert_eq!(node.wire().say("DYNAMO.SCRUB NOW"), Value::from("OK"));
     eventually("the scrub has ended", || says(node, &["scrubbing:0"]));
@@ -126,7 +127,7 @@ pub fn files(path: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// The largest file whose path in the data directory begins like this, and its length.
+/// Returns the path and size of the largest data file whose relative path starts with `prefix`.
 fn largest(node: &Node, prefix: &str) -> (PathBuf, u64) {
     let mut all = files(&node.dir);
     all.retain(|path| {
@@ -150,7 +151,7 @@ pub fn flip(path: &Path, at: u64) {
     file.write_all_at(&[byte[0] ^ 0x40], at).unwrap();
 }
 
-/// Flips a bit in the middle of a value, below `folder`. Returns the file.
+/// Flips a bit of a key's value in a file under `folder`, and returns that file's path.
 fn spoil(node: &Node, folder: &str, key: &str, len: usize) -> PathBuf {
     let needle = &value(key, len)[len / 2..][..16];
     let found = files(&node.dir.join(folder)).into_iter().find_map(|path| {
@@ -162,7 +163,7 @@ fn spoil(node: &Node, folder: &str, key: &str, len: usize) -> PathBuf {
     path
 }
 
-/// Stops a node once its file NODE is up to date, which the user that is made here shows.
+/// Stops a node once its `NODE` file is up to date, which is detected by waiting for a new ACL user to appear in the file.
 fn stop(node: &mut Node) {
     let user = format!("user-of-{}", node.pid());
     assert_eq!(
@@ -181,7 +182,7 @@ fn replaced(node: &Node) -> u64 {
 }
 
 #[test]
-fn the_command_that_meets_a_damaged_blob_is_served_and_the_blob_is_replaced() {
+fn a_command_that_reads_a_damaged_blob_succeeds_and_the_blob_is_repaired() {
     let cluster = cluster_with(&keys(1), BLOB);
     let (key, at) = ("key:0", coordinator_of(&cluster, "key:0"));
     let (node, other) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
@@ -232,7 +233,7 @@ fn the_command_that_meets_a_damaged_blob_is_served_and_the_blob_is_replaced() {
 }
 
 #[test]
-fn a_scrub_repairs_what_has_an_intact_copy_and_reports_the_rest() {
+fn a_scrub_repairs_blobs_from_intact_replicas_and_reports_unrepairable_ones() {
     let cluster = cluster_with(&keys(2), BLOB);
     let first = &cluster.nodes[0];
     for (at, key) in [(0, "key:0"), (1, "key:0"), (2, "key:1")] {
@@ -275,7 +276,7 @@ fn a_scrub_repairs_what_has_an_intact_copy_and_reports_the_rest() {
 }
 
 #[test]
-fn a_missing_page_does_not_read_as_zeros() {
+fn a_missing_page_of_a_large_value_is_repaired_instead_of_read_as_zeros() {
     let mut cluster = cluster_with(&keys(1), PAGED);
     let at = coordinator_of(&cluster, "key:0");
     let node = &mut cluster.nodes[at];
@@ -294,9 +295,9 @@ fn a_missing_page_does_not_read_as_zeros() {
     assert_eq!(node.figure("redynamo_values_repaired_total"), 1);
 }
 
-/// The node is the founder, whose settings name no other node.
+/// The damaged node founded the cluster, so it has no `join` setting to find its peers.
 #[test]
-fn a_stopped_node_heals_a_flipped_bit_in_each_kind_of_file() {
+fn a_restarted_node_recovers_from_a_flipped_bit_in_each_kind_of_file() {
     let keys = keys(KEYS);
     let mut cluster = cluster_with(&keys, SMALL);
     let middle: fn(u64) -> u64 = |len| len / 2;
@@ -342,7 +343,7 @@ fn a_stopped_node_heals_a_flipped_bit_in_each_kind_of_file() {
 }
 
 #[test]
-fn a_damaged_last_write_is_not_taken_for_one_that_was_never_acknowledged() {
+fn a_corrupt_last_wal_record_is_treated_as_data_loss_not_as_a_torn_write() {
     let mut cluster = cluster_with(&keys(1), SMALL);
     cluster.nodes.iter_mut().for_each(Node::kill);
     let node = &mut cluster.nodes[0];
@@ -357,7 +358,7 @@ fn a_running_node_keeps_a_damaged_table_until_the_others_can_replace_it() {
     let mut cluster = cluster_with(&keys, PAGED);
     let at = coordinator_of(&cluster, "key:0");
     scrub(&cluster.nodes[at]);
-    // Empties the block cache.
+    // Restart the node to empty its block cache.
     stop(&mut cluster.nodes[at]);
     await_health(cluster.nodes[at].serve());
     cluster.wait_until_whole();
@@ -380,8 +381,8 @@ fn a_running_node_keeps_a_damaged_table_until_the_others_can_replace_it() {
 }
 
 #[test]
-fn a_scan_that_meets_a_damaged_table_is_served_by_another_owner() {
-    // The audit of the assertions would read the table first.
+fn a_scan_that_reads_a_damaged_table_is_served_by_another_owner() {
+    // Invariant checks would find the damaged table before the scan does.
     let cluster = Cluster::of(3, &[WORDS, &["--check-invariants", "no"]].concat());
     let node = &cluster.nodes[coordinator_of(&cluster, "key:0")];
     keys(KEYS).iter().for_each(|key| set(node, key, SMALL));
@@ -421,7 +422,7 @@ fn scheduled_scrubs_heal_tables_that_are_damaged_on_all_nodes_at_once() {
 }
 
 #[test]
-fn owners_that_all_start_damaged_keep_their_files_and_do_not_answer_nil() {
+fn if_all_replicas_start_damaged_their_files_are_kept_and_reads_fail() {
     let mut cluster = cluster_with(&keys(1), SMALL);
     cluster.nodes.iter_mut().for_each(stop);
     for node in &mut cluster.nodes {
@@ -465,7 +466,7 @@ fn the_only_owner_of_a_database_keeps_its_damaged_store() {
 }
 
 #[test]
-fn a_single_node_goes_on_beside_a_damaged_table_and_cuts_no_reply_short() {
+fn a_single_node_with_a_damaged_table_keeps_serving_without_partial_results() {
     const MEMBERS: usize = 6_000;
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", WORDS);
@@ -477,14 +478,14 @@ fn a_single_node_goes_on_beside_a_damaged_table_and_cuts_no_reply_short() {
         })
         .collect();
     assert!(!node.wire().pipeline(&adds).iter().any(Value::is_error));
-    // A scrub repairs the log from memory.
+    // A scrub repairs a damaged write-ahead log from memory.
     spoil(&node, "journal", "1", 100);
     assert_eq!(node.wire().say("DYNAMO.SCRUB NOW"), Value::from("OK"));
     await_health(&node);
     spoil(&node, "rows", &(MEMBERS - 100).to_string(), 100);
     let reply = node.wire().try_call(&["XRANGE", "log", "-", "+"]);
     assert!(reply.ok().is_none_or(|it| it.is_error()));
-    // Enough tables for a merge, which meets the damage.
+    // Write enough tables to trigger a compaction, which reads the damaged table.
     for _ in 0..10 {
         keys(KEYS).iter().for_each(|key| set(&node, key, 10));
         scrub(&node);

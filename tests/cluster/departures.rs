@@ -1,4 +1,4 @@
-//! Members that are removed or leave, through the command line.
+//! The `remove` and `leave` subcommands.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -79,7 +79,7 @@ fn several_dead_nodes_are_removed_together_after_a_warning() {
 }
 
 #[test]
-fn a_removal_that_waits_for_another_dead_node_returns_and_names_it() {
+fn a_removal_blocked_by_another_dead_node_reports_that_node() {
     let cluster = cluster(4, 1);
     let node = &cluster.nodes[0];
     let (code, said) = order(node, "remove node-2 --yes");
@@ -100,7 +100,7 @@ fn a_removal_that_waits_for_another_dead_node_returns_and_names_it() {
 }
 
 #[test]
-fn the_removal_of_one_node_warns_only_if_one_node_is_a_write_quorum() {
+fn removing_one_node_warns_of_data_loss_only_if_a_write_quorum_is_one() {
     let cluster = cluster(3, 2);
     let node = &cluster.nodes[0];
     assert!(!order(node, "remove node-3").1.contains("Warning"));
@@ -123,7 +123,7 @@ fn the_removal_of_one_node_warns_only_if_one_node_is_a_write_quorum() {
 }
 
 #[test]
-fn leave_returns_when_the_node_is_no_member_whichever_node_is_asked() {
+fn leave_sent_to_any_node_returns_only_after_the_member_has_left() {
     let mut cluster = cluster(4, 4);
     for (leaving, asked) in [(3, 0), (2, 2)] {
         let (code, said) = order(
@@ -139,7 +139,7 @@ fn leave_returns_when_the_node_is_no_member_whichever_node_is_asked() {
 }
 
 #[test]
-fn a_closed_pipe_ends_no_subcommand() {
+fn a_closed_output_pipe_does_not_abort_subcommands() {
     let cluster = cluster(3, 1);
     let node = &cluster.nodes[0];
     let export = format!("export {}", node.dir.with_extension("rdb").display());

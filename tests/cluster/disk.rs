@@ -1,5 +1,5 @@
-//! Disks that fill up below running nodes. Mounting them needs root.
-//! `REDYNAMO_DISK_MB=1000` enlarges the disks that are filled with data.
+//! Running nodes whose disks fill up. Mounting the test disks requires root. `REDYNAMO_DISK_MB=1000` enlarges those that are
+//! filled with data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,7 +20,7 @@ use super::wire::{Value, Wire, request};
 
 const MIB: usize = 1 << 20;
 
-/// A small file system in memory, with a file that can fill it. Gone when dropped.
+/// A small tmpfs with a filler file that uses up its space. It is unmounted on drop.
 struct SmallDisk {
     path: PathBuf,
     filler: PathBuf,
@@ -44,7 +44,7 @@ impl SmallDisk {
         }
     }
 
-    /// Fills it until so many bytes are free, and never more than that.
+    /// Extends the filler file until at most `left` bytes are free.
     fn fill(&self, left: usize) {
         let mut file = File::options()
             .create(true)
@@ -77,7 +77,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// A node of its own on a small disk.
+/// Starts a single node on a tmpfs of `mib` MiB.
 fn on_a_small_disk(mib: usize, words: &[&str]) -> (tempfile::TempDir, SmallDisk, Node) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", words);
@@ -87,7 +87,7 @@ fn on_a_small_disk(mib: usize, words: &[&str]) -> (tempfile::TempDir, SmallDisk,
     (dir, disk, node)
 }
 
-/// Writes keys of about 4 KB, from `first` on, until one is refused; answers how many were acknowledged, and the error.
+/// Writes 4 KB values until a write is refused. Returns the number of acknowledged writes and the error.
 fn write_until_refused(wire: &mut Wire, first: usize) -> (usize, String) {
     let value = vec![b'x'; 4000];
     for n in first.. {
@@ -123,7 +123,7 @@ pub fn takes_writes(port: u16) -> bool {
         .is_ok_and(|reply| !reply.is_error())
 }
 
-/// Everything from `key:0` to `key:count` is there.
+/// Asserts that the first `count` keys exist with their full length.
 fn check_keys(wire: &mut Wire, count: usize) {
     for n in 0..count {
         assert_eq!(
@@ -159,7 +159,7 @@ fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
+fn a_backup_to_a_full_backup_disk_fails_until_space_is_freed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::mount(&dir.path().join("disk"), 2);
     let mut node = Node::new(
@@ -179,7 +179,7 @@ fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
+fn a_node_with_a_full_disk_serves_reads_and_refuses_writes_until_space_is_freed() {
     let (_dir, disk, mut node) = on_a_small_disk(256, &["--disk-free-min", "0"]);
     let mut wire = node.wire();
     let mut idle = node.wire();
@@ -194,7 +194,7 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
         why.starts_with("UNKNOWN") || why.starts_with("MISCONF not done"),
         "{why}"
     );
-    // Refused at once, clearly, and as often as one likes; what is stored is read meanwhile.
+    // Every further write fails promptly with `MISCONF`, while reads still succeed.
     let mut wire = node.wire();
     for n in 0..50 {
         let began = Instant::now();
@@ -222,7 +222,7 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
 
     disk.free();
     wait_until("writes are taken again", || takes_writes(node.port));
-    // Connections have lived on, and what was acknowledged is there; what was refused is not.
+    // Existing connections still work. Acknowledged writes are present, and refused writes are absent.
     assert_eq!(idle.say("SET idle x"), Value::from("OK"));
     for wire in [&mut wire, &mut idle] {
         check_keys(wire, written);
@@ -231,7 +231,7 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
         assert_eq!(info(wire, "aof_last_write_status"), "ok");
     }
     assert!(node.ended().is_none(), "it is the same process");
-    // And it can happen again, and the node stops in order.
+    // The node recovers from a second full disk, and then shuts down cleanly.
     disk.fill(0);
     assert!(write_until_refused(&mut wire, written).1.len() > 5);
     disk.free();
@@ -243,7 +243,7 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
+fn deletions_are_accepted_until_free_space_falls_to_half_of_disk_free_min() {
     let (_dir, disk, mut node) = on_a_small_disk(256, &["--disk-free-min", "32mb"]);
     let mut wire = node.wire();
     assert_eq!(wire.say("MSET a 1 b 2 more 3"), Value::from("OK"));
@@ -265,7 +265,7 @@ fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
 
     disk.fill(8 * MIB);
     wait_until("deletions are refused", || wire.say("DEL none").is_error());
-    // The operator's way out besides more room.
+    // Lowering `disk-free-min` also re-enables writes.
     assert_eq!(wire.say("CONFIG SET disk-free-min 1mb"), Value::from("OK"));
     wait_until("writes are taken again", || {
         wire.say("SET more x") == Value::from("OK")
@@ -284,12 +284,12 @@ fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
     assert_eq!(node.terminate().code(), Some(0));
 }
 
-/// How large disks are that fill up with data.
+/// Returns the size in MiB of the disks that tests fill with data.
 fn disk_mb() -> usize {
     std::env::var("REDYNAMO_DISK_MB").map_or(100, |text| text.parse().unwrap())
 }
 
-/// Writes values that cannot be packed, until a node refuses for longer than it takes to make room. Answers how many are there.
+/// Writes incompressible values until refusals last longer than space reclamation would. Returns the number of keys written.
 fn write_until_full(wire: &mut Wire, round: u64) -> usize {
     let mut rng = redynamo::base::rng::Rng::new(round);
     let mut written = 0;
@@ -315,8 +315,8 @@ fn write_until_full(wire: &mut Wire, round: u64) -> usize {
     written
 }
 
-/// Deletes all keys with `FLUSHALL`, or the first `count` with `DEL`. A merge may use up the reserve for a moment, and
-/// deletions are refused meanwhile: they are tried again, as a client would.
+/// Deletes all keys with `FLUSHALL`, or the first `count` with `DEL`. Retries on errors, because a compaction may briefly use up
+/// the reserved space.
 fn make_room(wire: &mut Wire, delete: &str, count: usize) {
     let mut insist = |words: &str, done: Value| {
         let mut was_refused = false;
@@ -339,7 +339,7 @@ fn make_room(wire: &mut Wire, delete: &str, count: usize) {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted() {
+fn writes_resume_soon_after_keys_are_deleted_from_a_full_disk() {
     let (_dir, _disk, mut node) = on_a_small_disk(disk_mb(), &[]);
     let mut wire = node.wire();
     for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
@@ -355,7 +355,7 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
             }),
             "{why}"
         );
-        // A restart changes nothing of it, and does no harm.
+        // The node can restart on a full disk.
         assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
         node.serve();
         wire = node.wire();
@@ -390,7 +390,7 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
     );
 }
 
-/// Fills a disk to 90 % with values that compress to a quarter, and then deletes so many percent of the keys.
+/// Fills a disk to 90 % with values that compress 4:1, then deletes `percent` percent of the keys.
 fn delete_from_a_disk_full_of_compressed_rows(mib: usize, percent: usize) {
     let reserve = mib * MIB / 20;
     let (_dir, disk, node) = on_a_small_disk(mib, &["--disk-free-min", &reserve.to_string()]);
@@ -421,7 +421,7 @@ fn delete_from_a_disk_full_of_compressed_rows(mib: usize, percent: usize) {
         }
     }
     assert!(written * 4096 > 2 * mib * MIB, "{written} keys of 4 KB");
-    // Flushes and merges still free some room, which must not be credited to the deletions.
+    // Wait for flushes and compactions, so that the space they free is not attributed to the deletions.
     succeeds(&node, "scrub");
     let mut own = 0;
     while std::mem::replace(&mut own, free()) != own {
@@ -461,19 +461,19 @@ fn delete_from_a_disk_full_of_compressed_rows(mib: usize, percent: usize) {
     }
 }
 
-/// Bytes of all files below a directory.
+/// Returns the disk usage of a directory tree in bytes.
 fn size_of(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => size_of(&entry.path()),
-        // One that is gone by now has no size.
+        // The file may have been deleted since it was listed.
         _ => entry.metadata().map_or(0, |file| file.blocks() * 512),
     };
     entries.map(size).sum()
 }
 
 #[test]
-fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_writes_any_more() {
+fn an_idle_node_reclaims_the_space_of_deleted_keys_within_two_minutes() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", &[]);
     let mut wire = node.serve().wire();
@@ -502,7 +502,7 @@ fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_w
         sleep(Duration::from_millis(200));
     }
     assert_eq!(wire.say("STRLEN key:199"), Value::Int(1 << 20));
-    // Only merging tables gives room back.
+    // Only a compaction can have freed the space.
     assert!(
         node.figure("redynamo_storage_compactions_total") > 0,
         "{}",
@@ -510,10 +510,10 @@ fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_w
     );
 }
 
-/// Clients that write through every node, and what became of it.
+/// Clients that write through every node and record the results.
 struct Load {
     stop: AtomicBool,
-    /// When, and whether it was acknowledged; by client.
+    /// Per client, each write's completion time, success and error text.
     done: Mutex<Vec<Vec<(Instant, bool, String)>>>,
 }
 
@@ -537,7 +537,7 @@ impl Load {
             if outcome.starts_with("UNKNOWN")
                 || !outcome.contains("not done") && !outcome.is_empty()
             {
-                // Connections that were told so may be closed.
+                // The node may close the connection after this error.
                 wire = None;
             }
             done.push((Instant::now(), outcome.is_empty(), outcome));
@@ -547,7 +547,7 @@ impl Load {
     }
 }
 
-/// Whether all nodes say so of one: of its being `ready`, of its being `counted`, or of all these.
+/// Returns whether every node's `DYNAMO.NODES` shows the flags `what` of member `of` as `yes`.
 fn all_say(cluster: &Cluster, of: &str, what: &[&str], yes: bool) -> bool {
     let value = Value::Int(yes.into());
     cluster.nodes.iter().all(|node| {
@@ -562,13 +562,13 @@ fn all_say(cluster: &Cluster, of: &str, what: &[&str], yes: bool) -> bool {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_full_disk_of_one_node_of_three_costs_no_write_and_hardly_an_answer() {
+fn a_full_disk_on_one_of_three_nodes_loses_no_write_and_causes_few_errors() {
     full_disk_among_three(&["--disk-free-min", "0"], "it is opened again");
 }
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_disk_of_one_node_of_three_that_runs_low_costs_hardly_an_answer() {
+fn low_disk_space_on_one_of_three_nodes_causes_few_errors() {
     full_disk_among_three(&["--disk-free-min", "24mb"], "leaves the quorums");
 }
 
@@ -584,7 +584,7 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         }
     });
     let ports = cluster.ports();
-    // With little room it answers for what it has, and leaves the rest to others.
+    // A node that is only low on space stops coordinating (`ready`) but still votes (`counted`).
     let lost: &[&str] = if words[1] == "0" {
         &["ready", "counted"]
     } else {
@@ -606,7 +606,7 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             sleep(Duration::from_secs(2));
             full = Instant::now();
-            // The margin's own way is a disk that has little left, not none.
+            // To test `disk-free-min`, leave a little space free.
             disk.fill(if words[1] == "0" { 0 } else { 16 * MIB });
             wait_until("everyone knows that it is sick", || {
                 all_say(&cluster, "node-2", lost, false)
@@ -699,8 +699,8 @@ mod long {
                 figure(&mut wire, "used_data"),
                 figure(&mut wire, "evicted_keys"),
             );
-            // Writes would be refused from a third of the 40 MB above the reserve on: the tables, the output of a
-            // running merge, and room for the next.
+            // Eviction must not start early. Data fits in a third of the 40 MB above the reserve; the rest is for the running
+            // compaction and the next.
             assert!(
                 evicted == 0 || mib >= 12 && used > 8 << 20,
                 "{used} bytes are left of {mib} MB"
@@ -710,7 +710,7 @@ mod long {
 
     #[test]
     #[ignore = "long: fills three disks twice; needs root, to mount a small disk"]
-    fn three_full_disks_take_writes_again_after_some_was_deleted() {
+    fn a_cluster_with_all_disks_full_accepts_writes_after_keys_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let mut disks = Vec::new();
         for name in ["node-1", "node-2", "node-3"] {
@@ -746,8 +746,7 @@ mod long {
 
     #[test]
     #[ignore = "long: fills several disks, and needs root to mount them"]
-    fn deleting_any_share_on_a_disk_full_of_compressed_rows_stays_within_the_reserve_and_frees_room()
-     {
+    fn deleting_compressed_rows_on_a_full_disk_frees_space_and_respects_the_reserve() {
         for percent in [10, 1, 50, 100] {
             super::delete_from_a_disk_full_of_compressed_rows(super::disk_mb(), percent);
         }

@@ -1,4 +1,4 @@
-//! Disks that fail or hang below a running node. The faults are injected with strace.
+//! Disk errors and hangs on a running node, injected with strace.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,10 +11,10 @@ use super::process::{Node, TIMEOUT};
 use super::wire::{Value, request};
 
 pub const SYNCS: &str = "fsync,fdatasync";
-/// In microseconds: for longer than the test may take.
+/// Delays a system call for longer than the test's time limit. The unit is microseconds.
 pub const HANGS: &str = "delay_enter=300000000";
 
-/// strace, attached to a process: some of its system calls do something else.
+/// An strace process that injects faults into a node's system calls.
 pub struct Injection(Child);
 
 impl Injection {
@@ -60,7 +60,7 @@ impl Injection {
 
 impl Drop for Injection {
     fn drop(&mut self) {
-        // One that is in the middle of a delay hears nothing else; what it traced goes on without it.
+        // During an injected delay strace responds only to SIGKILL. The traced process keeps running.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -68,7 +68,7 @@ impl Drop for Injection {
 
 #[test]
 #[ignore = "needs strace"]
-fn a_disk_that_does_not_sync_is_sick_until_it_does() {
+fn writes_are_refused_while_fsync_fails_and_resume_afterwards() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", &["--appendfsync", "always"]);
     node.serve();
@@ -125,14 +125,14 @@ fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
             .starts_with("MISCONF not done")
     );
     node.wait_until_it_says("cannot be recovered by this process: a write to it does not return");
-    // Nothing is left to be traced: what hangs in the disk's queue ends with the process.
+    // Detach strace so that the process can exit.
     drop(hanging);
     assert_eq!(node.wait_for_the_end().code(), Some(1));
 }
 
 #[test]
 #[ignore = "needs strace"]
-fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_serves() {
+fn a_hung_disk_write_stops_the_process_even_with_one_io_thread() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
         dir.path(),

@@ -13,7 +13,7 @@ use super::process::{Cluster, Node, SPREAD, eventually};
 use super::users::ok;
 use super::wire::{Value, Wire, request};
 
-/// With these, a busy machine makes no node look silent.
+/// Long timeouts that prevent false failure detection on a busy machine.
 const PATIENT: [&str; 6] = [
     "--peer-timeout-ms",
     "20000",
@@ -31,7 +31,7 @@ pub fn figure(wire: &mut Wire, name: &str) -> u64 {
     value.unwrap().parse().unwrap()
 }
 
-/// Sets `max-data`, and waits until it holds.
+/// Sets `max-data`, and waits until the data size is within it.
 fn bound(wire: &mut Wire, bytes: u64) {
     ok(wire, &[&format!("CONFIG SET max-data {bytes}")]);
     eventually("the data is within its bound", || {
@@ -39,7 +39,8 @@ fn bound(wire: &mut Wire, bytes: u64) {
     });
 }
 
-/// Runs a command for each number, which replaces `#`. A value of 1,000 bytes replaces `$`. Returns the sum of the integer replies.
+/// Runs `line` once per number, replacing `#` with the number and `$` with a 1,000-byte value. Returns the sum of the integer
+/// replies.
 fn each(wire: &mut Wire, numbers: Range<u64>, line: &str) -> i64 {
     let line = line.replace('$', &"v".repeat(1000));
     let fill_in = |n: u64| {
@@ -61,7 +62,7 @@ fn each(wire: &mut Wire, numbers: Range<u64>, line: &str) -> i64 {
 }
 
 #[test]
-fn each_policy_evicts_its_own_kind_of_keys() {
+fn each_eviction_policy_selects_the_expected_keys() {
     let cluster = Cluster::of(1, &PATIENT);
     let wire = &mut cluster.nodes[0].wire();
     let groups = ["oldest", "unused", "rare", "ending"];
@@ -123,7 +124,7 @@ fn each_policy_evicts_its_own_kind_of_keys() {
 }
 
 #[test]
-fn a_miss_does_not_count_as_a_use_of_the_key_that_is_then_written() {
+fn a_cache_miss_does_not_increase_the_lfu_counter() {
     let cluster = Cluster::of(
         1,
         &["--maxmemory-policy", "allkeys-lfu", "--lfu-decay-time", "0"],
@@ -182,7 +183,7 @@ fn writes_are_refused_only_while_no_key_can_be_evicted() {
 }
 
 #[test]
-fn all_types_count_and_are_evicted_and_a_restart_finds_the_same_size() {
+fn all_types_count_towards_max_data_across_restarts_and_are_evicted() {
     let mut cluster = Cluster::of(1, &PATIENT);
     let node = &mut cluster.nodes[0];
     let wire = &mut node.wire();
@@ -209,7 +210,7 @@ fn all_types_count_and_are_evicted_and_a_restart_finds_the_same_size() {
         assert!((300_000..700_000).contains(&(used - before)), "{write}");
     }
     let is_as_before = |wire: &mut Wire| figure(wire, "used_data").abs_diff(used) < used / 100;
-    // Both leave hidden rows, some of which are overwritten before they are purged.
+    // Both commands purge rows lazily, so the next writes overwrite some deleted rows.
     for removal in ["FLUSHALL", "DEL text hash set zset list stream"] {
         wire.say(removal);
         assert_eq!(figure(wire, "used_data"), 0);
@@ -227,7 +228,7 @@ fn all_types_count_and_are_evicted_and_a_restart_finds_the_same_size() {
 }
 
 #[test]
-fn a_cold_database_goes_before_a_hot_one_and_watchers_notice() {
+fn lru_evicts_from_a_cold_database_first_and_eviction_aborts_watch() {
     let cluster = Cluster::of(1, &["--maxmemory-policy", "allkeys-lru"]);
     let (cold, hot) = (&mut cluster.nodes[0].wire(), &mut cluster.nodes[0].wire());
     cold.say("SELECT 5");
@@ -242,7 +243,7 @@ fn a_cold_database_goes_before_a_hot_one_and_watchers_notice() {
 }
 
 #[test]
-fn coordinators_evict_for_the_one_full_node_and_all_replicas_follow() {
+fn max_data_on_one_node_evicts_keys_from_all_replicas() {
     const BOUND: u64 = 300_000;
     let words = [
         &PATIENT[..],
@@ -294,7 +295,7 @@ fn coordinators_evict_for_the_one_full_node_and_all_replicas_follow() {
 
 /// Clients that read keys of a Zipf distribution, and write those that they miss.
 struct ZipfLoad {
-    /// The summed weights of the keys.
+    /// The cumulative Zipf weights of the keys.
     weights: Vec<f64>,
     value: String,
     /// How many keys each client writes.
@@ -304,7 +305,7 @@ struct ZipfLoad {
 impl ZipfLoad {
     const CLIENTS: u64 = 4;
 
-    /// A load that writes ten times `bound`, among twenty times the keys that fit.
+    /// Creates a load that writes ten times `bound` bytes over a key space twenty times the cache's capacity.
     fn new(bound: u64) -> ZipfLoad {
         let fitting = bound / 1000;
         let weights = (1..=fitting * 20).scan(0.0, |sum, rank| {
@@ -366,7 +367,7 @@ impl ZipfLoad {
     }
 }
 
-/// Runs the load on nodes, and on a Redis that has room for as many keys.
+/// Compares a cluster's cache hit rate with that of a Redis sized for the same number of keys.
 fn compare_with_redis(nodes: usize, policy: &str, bytes: u64) {
     let (load, words) = (ZipfLoad::new(bytes), ["--maxmemory-policy", policy]);
     let cluster = Cluster::of(nodes, &[&PATIENT[..4], &words].concat());
@@ -390,7 +391,7 @@ fn compare_with_redis(nodes: usize, policy: &str, bytes: u64) {
     let redis = Redis::start(&words);
     let wire = &mut redis.wire();
     each(wire, 0..keys as u64, "SET key:-# $");
-    // The buffers of its clients count against its memory.
+    // Redis counts client buffers against `maxmemory`.
     let memory = figure(wire, "used_memory") + ZipfLoad::CLIENTS * 50_000;
     ok(
         wire,
@@ -408,7 +409,7 @@ fn compare_with_redis(nodes: usize, policy: &str, bytes: u64) {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_cache_takes_ten_times_its_bound_and_hits_as_often_as_redis() {
+fn a_cache_stays_near_max_data_and_matches_the_hit_rate_of_redis() {
     compare_with_redis(1, "allkeys-lru", 2 << 20);
 }
 
@@ -417,7 +418,7 @@ mod long {
 
     #[test]
     #[ignore = "long: writes more than a gigabyte"]
-    fn a_large_cache_takes_ten_times_its_bound_and_hits_as_often_as_redis() {
+    fn a_large_cache_stays_near_max_data_and_matches_the_hit_rate_of_redis() {
         compare_with_redis(1, "allkeys-lru", 64 << 20);
         compare_with_redis(1, "allkeys-lfu", 16 << 20);
         compare_with_redis(3, "allkeys-lru", 16 << 20);

@@ -1,5 +1,4 @@
-//! Which cluster a node belongs to: nodes that found one, lose their disks, or are told late which
-//! node to join.
+//! Cluster identity when nodes found a cluster, lose their disks, or get `--join` after running alone.
 
 use std::fs;
 use std::time::Instant;
@@ -11,7 +10,7 @@ fn at(node: &Node) -> String {
     format!("127.0.0.1:{}", node.peer_port)
 }
 
-/// Waits until a node answers a read so: it may be starting anew.
+/// Waits until `GET key` returns `wanted`. Tolerates connection errors, because the node may be restarting.
 fn wait_for_value(node: &mut Node, key: &str, wanted: &str) {
     let began = Instant::now();
     loop {
@@ -29,7 +28,7 @@ fn wait_for_value(node: &mut Node, key: &str, wanted: &str) {
     }
 }
 
-/// Three nodes; the first was told of nobody.
+/// Starts three nodes. The first has no `--join` and founds the cluster.
 fn founded_by_the_first(parent: &std::path::Path) -> [Node; 3] {
     let mut first = Node::new(parent, "first", &[]);
     first.serve();
@@ -43,7 +42,7 @@ fn founded_by_the_first(parent: &std::path::Path) -> [Node; 3] {
 }
 
 #[test]
-fn the_first_node_that_lost_its_disk_returns_to_its_cluster_though_it_is_told_of_nobody() {
+fn a_wiped_founding_node_rejoins_its_cluster_without_a_join_setting() {
     let parent = tempfile::tempdir().unwrap();
     let [mut first, second, _third] = founded_by_the_first(parent.path());
     first.kill();
@@ -61,7 +60,7 @@ fn the_first_node_that_lost_its_disk_returns_to_its_cluster_though_it_is_told_of
 }
 
 #[test]
-fn a_second_truth_that_was_written_to_is_not_served_and_not_thrown_away() {
+fn a_wiped_node_that_founded_a_second_cluster_exits_and_keeps_its_new_data() {
     let parent = tempfile::tempdir().unwrap();
     let [mut first, mut second, mut third] = founded_by_the_first(parent.path());
     [&mut first, &mut second, &mut third]
@@ -88,7 +87,7 @@ fn a_second_truth_that_was_written_to_is_not_served_and_not_thrown_away() {
             line.contains(&format!("--join {}", at(&second))) || line.contains("--join 127.0.0.1:"),
             "{line}"
         );
-        // Nor is it served when a supervisor starts it again.
+        // The node must also refuse to serve after a restart.
         first.start();
     }
     first.kill();
@@ -98,7 +97,7 @@ fn a_second_truth_that_was_written_to_is_not_served_and_not_thrown_away() {
 }
 
 #[test]
-fn a_node_that_was_alone_joins_when_it_is_told_to_if_it_is_empty_and_else_names_both_clusters() {
+fn a_standalone_node_can_join_another_cluster_only_if_it_is_empty() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &[]);
     first.serve();
@@ -120,7 +119,7 @@ fn a_node_that_was_alone_joins_when_it_is_told_to_if_it_is_empty_and_else_names_
         line.contains("cluster id ") && line.contains(" is not ") && line.contains("holds data"),
         "{line}"
     );
-    // Also if the node to join comes up only later.
+    // The conflict is also detected if the `--join` target starts later.
     first.kill();
     used.serve();
     assert_eq!(used.wire().say("GET own"), Value::from("x"));
@@ -129,7 +128,7 @@ fn a_node_that_was_alone_joins_when_it_is_told_to_if_it_is_empty_and_else_names_
 }
 
 #[test]
-fn nodes_that_are_all_told_the_same_addresses_found_one_cluster_and_return_to_it() {
+fn nodes_with_the_same_join_list_form_one_cluster_and_rejoin_after_a_wipe() {
     let parent = tempfile::tempdir().unwrap();
     let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
     let join = nodes.each_ref().map(at).join(",");
@@ -154,7 +153,7 @@ fn nodes_that_are_all_told_the_same_addresses_found_one_cluster_and_return_to_it
 }
 
 #[test]
-fn who_cannot_join_hears_what_is_wrong_with_the_address_or_the_secret() {
+fn a_failed_join_logs_whether_the_port_or_the_secret_is_wrong() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &["--cluster-secret", "right"]);
     first.serve();
@@ -196,7 +195,7 @@ fn found_by_majority(node: &mut Node, join: &str) {
 }
 
 #[test]
-fn by_majority_the_first_node_that_lost_its_disk_and_starts_first_waits_for_its_cluster() {
+fn with_found_by_majority_a_wiped_first_node_waits_for_its_old_cluster() {
     let parent = tempfile::tempdir().unwrap();
     let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
     let join = nodes.each_ref().map(at).join(",");
@@ -205,7 +204,7 @@ fn by_majority_the_first_node_that_lost_its_disk_and_starts_first_waits_for_its_
         .for_each(|node| found_by_majority(node, &join));
     let [a, b, c] = &mut nodes;
     b.start().wait_until_it_says("Not joined yet");
-    // Two of three are enough.
+    // Two of three nodes are enough to found the cluster.
     a.serve();
     b.wait_until_it_answers();
     c.serve();
@@ -231,7 +230,7 @@ fn by_majority_the_first_node_that_lost_its_disk_and_starts_first_waits_for_its_
 }
 
 #[test]
-fn a_node_counts_once_for_a_majority_and_only_the_first_founds() {
+fn found_by_majority_counts_each_node_once_and_creates_one_cluster() {
     let parent = tempfile::tempdir().unwrap();
     let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
     let join = nodes.each_ref().map(at).join(",");

@@ -1,6 +1,6 @@
-//! What earlier versions wrote is still read: data directories, a configuration file, and frames between nodes.
+//! Compatibility with the data directories, configuration files and peer frames of earlier releases.
 //!
-//! The files in `tests/frozen` are never changed. A release gets new ones beside them; [`freeze`] is the recipe for its data:
+//! The fixtures in `tests/frozen` never change. Each release adds new ones; [`freeze`] generates its data directories:
 //!
 //! ```sh
 //! REDYNAMO_FORMER=path/to/redynamo REDYNAMO_FREEZE=tests/frozen/data-4-47040cb.tar.gz cargo test --test cluster data_of_0_2_0
@@ -18,7 +18,7 @@ use super::bucket::{fails, succeeds};
 use super::process::{Node, eventually};
 use super::wire::{Value, Wire};
 
-/// What was written into every directory.
+/// The commands that populated every fixture directory.
 const WRITTEN: &str = "
 SET text hello
 SET ends later EXAT 4102444800
@@ -47,7 +47,7 @@ SELECT 9
 SET there nine
 SELECT 0";
 
-/// What is seen of it: a command, and what its reply looks like.
+/// Commands that read the fixture data, with their expected replies.
 const SEEN: [(&str, &str); 18] = [
     ("GET text", "hello"),
     ("EXPIRETIME ends", "4102444800"),
@@ -72,7 +72,7 @@ const SEEN: [(&str, &str); 18] = [
     ("SELECT 0", "OK"),
 ];
 
-/// What 0.2.0 was given besides, along with [`LARGE`].
+/// The 0.2.0 fixture also contains this function library, the users below and [`LARGE`].
 const LIBRARY: &str =
     "#!lua name=frozen\nredis.register_function('answer', function() return 42 end)";
 const USERS: [&str; 3] = [
@@ -87,14 +87,14 @@ fn large(len: usize) -> String {
     (0..len / 4096).map(block).collect()
 }
 
-/// How a value in pages, one in a blob, and an element in pages are written and read, and their lengths.
+/// The write command, read command and length of a paged string, a blob string and a paged hash field.
 const LARGE: [(&str, &str, usize); 3] = [
     ("SET paged", "GET paged", 1 << 20),
     ("SET blob", "GET blob", 5 << 20),
     ("HSET wide field", "HGET wide field", 100 << 10),
 ];
 
-/// What is written into the two strings afterwards, and where. It lies in sectors over them.
+/// The offset and text of a partial overwrite of both large strings. It is stored separately from them, in sector rows.
 const PATCH: (usize, &str) = (70_000, "patched");
 
 pub fn unpack(archive: &str, into: &Path) {
@@ -152,7 +152,7 @@ fn data_of_0_1_0_opens_and_takes_writes() {
     }
 }
 
-/// 0.2.0 made this backup of the node in `data-2-d12b6ca.tar.gz`. 0.1.0 wrote the same frames, and no manifest.
+/// The fixture is a 0.2.0 backup of `data-2-d12b6ca.tar.gz`. Without its manifest it has the backup format of 0.1.0.
 #[test]
 fn backups_of_earlier_releases_are_restored() {
     for has_manifest in [true, false] {
@@ -180,7 +180,7 @@ fn backups_of_earlier_releases_are_restored() {
     }
 }
 
-/// The example file of 0.1.0, with every setting switched on.
+/// Returns the example configuration of 0.1.0 with every setting uncommented.
 fn first_configuration() -> String {
     let settings: Vec<&str> = include_str!("../frozen/redynamo-1.conf")
         .split("\n\n")
@@ -207,7 +207,7 @@ fn a_configuration_file_of_0_1_0_is_read() {
     assert_eq!(shown(&setting), "[slowlog-max-len 77]");
 }
 
-/// Three nodes, of which two own each key and the third can stand in.
+/// Configures three nodes with N = 2, so that each key has a non-owner that can store hints.
 fn trio(place: &Path) -> [Node; 3] {
     let words =
         "--cluster-name frozen --partitions 16 --replicas 2 --read-quorum 2 --write-quorum 2";
@@ -222,7 +222,7 @@ fn join_the_first(nodes: &mut [Node]) {
     }
 }
 
-/// A line of the node's `INFO`.
+/// Returns the value of an `INFO` field.
 fn info(node: &Node, name: &str) -> String {
     let text = node.wire().say("INFO everything").text();
     let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
@@ -240,14 +240,14 @@ fn wait_until_ready(nodes: &[Node]) {
     eventually("all are ready", || nodes.iter().all(is_ready));
 }
 
-/// Has the release in `REDYNAMO_FORMER` write the directories of a [`trio`]. The third node stops before the first write, so
-/// the others keep hints for it. The file `hints` says how many.
+/// Generates the data directories of a [`trio`] with the binary in `REDYNAMO_FORMER`. The third node stops before the first
+/// write, so the others store hints for it. The file `hints` records their number.
 fn freeze(archive: &Path) {
     let place = tempfile::tempdir().unwrap();
     let mut nodes = trio(place.path());
     for (node, port) in nodes.iter_mut().zip(9_001..) {
         node.build = Some(std::env::var_os("REDYNAMO_FORMER").unwrap().into());
-        // The directories remember these addresses, which no other test uses.
+        // These addresses are stored in the fixture, so no other test may use them.
         node.peer_port = port;
         let words = "--bind 127.0.0.1 127.0.2.1 --cluster-announce-ip 127.0.2.1";
         node.words.extend(words.split(' ').map(str::to_owned));
@@ -348,7 +348,7 @@ fn frames(kind: &str) -> Vec<Bytes> {
 }
 
 #[test]
-fn frames_of_0_2_0_are_read_and_written_as_they_were() {
+fn peer_frames_of_0_2_0_round_trip_unchanged() {
     for frame in frames("request") {
         let (read, mut again) = (Request::read(frame.clone()), BytesMut::new());
         read.unwrap_or_else(|error| panic!("{frame:x}: {error}"))
@@ -364,7 +364,7 @@ fn frames_of_0_2_0_are_read_and_written_as_they_were() {
 }
 
 #[test]
-fn requests_that_0_2_0_writes_for_an_unknown_peer_are_read() {
+fn requests_encoded_by_0_2_0_without_optional_features_are_decoded() {
     for frame in frames("featureless") {
         Request::read(frame.clone()).unwrap_or_else(|error| panic!("{frame:x}: {error}"));
     }

@@ -1,8 +1,8 @@
-//! Nonsense in quantity: requests made up from the declarations of all commands, cut at any byte, and bytes that are no
-//! requests at all. Every request gets one reply, and the nodes stay well.
+//! Fuzzes nodes with malformed bytes, and with requests generated from the command table and split at random offsets. Each
+//! request must get one reply, and the nodes must stay healthy.
 //!
-//! Left out by name is what ends or holds up a connection or a node by design, what is answered more than once, and what
-//! would change the rules of the game for all connections: see [`LEFT_OUT`].
+//! [`LEFT_OUT`] excludes commands that block or close a connection, stop a node, reply more than once, or reconfigure all
+//! connections.
 
 use std::io::{ErrorKind, Write};
 use std::net::Shutdown;
@@ -16,7 +16,7 @@ use redynamo::commands::{Spec, everything};
 use super::process::{ALONE, Cluster};
 use super::wire::{Value, Wire, request};
 
-/// By full name. WAIT and WAITAOF without an end and CONFIG SET of what limits clients come in harmless forms instead.
+/// Commands that are not fuzzed. `Author::harmless` sends safe forms of some, such as `WAIT` and `CONFIG SET`.
 const LEFT_OUT: &[&str] = &[
     "SHUTDOWN",
     "QUIT",
@@ -40,7 +40,7 @@ const LEFT_OUT: &[&str] = &[
     "MONITOR",
     "SYNC",
     "PSYNC",
-    // It would connect to hosts that are made up.
+    // `MIGRATE` would connect to randomly generated hosts.
     "MIGRATE",
     "DYNAMO|LEAVE",
     "DYNAMO|DRAIN",
@@ -56,7 +56,7 @@ const LEFT_OUT: &[&str] = &[
     "SUNSUBSCRIBE",
 ];
 
-/// Answered at length, or with the loss of all keys that others are to meet: seldom.
+/// Commands that are sent rarely, because they are expensive or remove the keys that other commands use.
 const SELDOM: &[&str] = &[
     "COMMAND",
     "COMMAND|DOCS",
@@ -68,10 +68,10 @@ const SELDOM: &[&str] = &[
     "SWAPDB",
 ];
 
-/// Requests between two looks at whether all were answered.
+/// Requests sent between checks of the reply count.
 const BATCH: usize = 50;
 const CONNECTIONS: u64 = 4;
-/// By how much a node may grow, in bytes. Its cache is bounded to less.
+/// The allowed growth of a node's resident memory in bytes, which exceeds its cache size.
 const MAY_GROW: u64 = 512 << 20;
 
 fn requests() -> u64 {
@@ -79,12 +79,12 @@ fn requests() -> u64 {
 }
 
 #[test]
-fn one_node_answers_every_made_up_request_once_and_stays_well() {
+fn one_node_replies_once_to_each_random_request_and_stays_healthy() {
     stays_well(1, requests() / 2, 1);
 }
 
 #[test]
-fn three_nodes_answer_every_made_up_request_once_and_stay_well() {
+fn three_nodes_reply_once_to_each_random_request_and_stay_healthy() {
     stays_well(3, requests() / 2, 1_000);
 }
 
@@ -142,7 +142,7 @@ fn stays_well(nodes: usize, requests: u64, seed: u64) {
     cluster.wait_until_whole();
 }
 
-/// Sends requests and counts replies; answers how many were errors.
+/// Sends random requests, checks that each gets one reply, and returns the number of error replies.
 fn play(port: u16, seed: u64, requests: u64) -> u64 {
     let mut author = Author {
         rng: Rng::new(seed),
@@ -151,7 +151,7 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
     let mut wire = Wire::to(port);
     let mut writer = wire.writer();
     let (post, letters) = mpsc::channel::<Vec<u8>>();
-    // Written from a thread of its own: a node does not read while its replies are not read.
+    // Send from a separate thread, because a node stops reading while its replies are unread.
     let sending = thread::spawn(move || {
         letters
             .iter()
@@ -163,7 +163,7 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
         let batch: Vec<Vec<u8>> = (0..BATCH).map(|_| author.request()).collect();
         let marker = format!("end of batch {sent} of seed {seed}");
         let mut bytes = batch.concat();
-        // A transaction that was begun would queue the marker.
+        // An open `MULTI` would queue the end-of-batch marker.
         bytes.extend([request(&["DISCARD"]), request(&["ECHO", &marker])].concat());
         for piece in author.pieces(bytes) {
             post.send(piece).unwrap();
@@ -202,7 +202,7 @@ fn shown(batch: &[Vec<u8>]) -> String {
         .collect()
 }
 
-/// Sends some requests and then what is none, and reads to the end: there must be one.
+/// Sends a few requests followed by malformed bytes, and checks that the connection ends.
 fn spoil(port: u16, seed: u64) {
     let mut author = Author {
         rng: Rng::new(seed),
@@ -215,7 +215,7 @@ fn spoil(port: u16, seed: u64) {
         .collect();
     bytes.extend(author.junk());
     for piece in author.pieces(bytes) {
-        // Refused before it was whole.
+        // The node may close the connection before all bytes are sent.
         if writer.write_all(&piece).is_err() {
             break;
         }
@@ -240,7 +240,7 @@ fn spoil(port: u16, seed: u64) {
 /// Generates random requests.
 struct Author {
     rng: Rng,
-    /// Contexts that nodes gave.
+    /// Causal contexts collected from earlier replies.
     contexts: Vec<Vec<u8>>,
 }
 
@@ -335,7 +335,7 @@ const WORDS: &[&str] = &[
 ];
 
 impl Author {
-    /// Bytes of a request that is well-formed, whatever else.
+    /// Returns a random request that is valid RESP, but not necessarily a valid command.
     fn request(&mut self) -> Vec<u8> {
         let words = match self.rng.below(100) {
             0..3 => return self.inline(),
@@ -347,7 +347,7 @@ impl Author {
         request(&words)
     }
 
-    /// A command as declared, with arguments that may fit.
+    /// Returns a known command with random arguments, usually of the right number.
     fn command(&mut self) -> Vec<Vec<u8>> {
         let spec = self.spec();
         let mut words = Vec::new();
@@ -402,7 +402,7 @@ impl Author {
                 let length = self.below(2_000);
                 vec![b'x'; length]
             }
-            // About the longest key, and beyond.
+            // A key within one byte of the maximum key length.
             96 => vec![b'k'; 32 * 1024 + self.below(3) - 1],
             97 => self.spec().name.as_bytes().to_vec(),
             _ => format!("{{{}}}{}", self.rng.below(5), self.rng.below(9)).into_bytes(),
@@ -413,7 +413,7 @@ impl Author {
         format!("k{}", self.rng.below(60)).into_bytes()
     }
 
-    /// One that a node gave, as it is or spoilt, or one out of thin air.
+    /// Returns a causal context from an earlier reply, sometimes corrupted, or random bytes if there is none.
     fn context(&mut self) -> Vec<u8> {
         let Some(mut context) = self.rng.pick(&self.contexts).cloned() else {
             return self.bytes(30);
@@ -428,7 +428,7 @@ impl Author {
         context
     }
 
-    /// Keeps a context that was among the replies.
+    /// Saves the causal context in `reply`, if any.
     fn learn(&mut self, reply: &Value) {
         let Value::Many(items) = reply else { return };
         if let [Value::Text(name), Value::Text(context), ..] = &items[..]
@@ -451,7 +451,7 @@ impl Author {
             _ => b"nonsense here".to_vec(),
         };
         let end: &[u8] = if self.rng.chance(0.5) { b"\n" } else { b"\r\n" };
-        // What is no request gets no reply.
+        // Empty lines and empty arrays get no reply.
         let nothing = *self
             .rng
             .pick(&["", "\r\n", "*0\r\n", "*-1\r\n", "\n"])
@@ -469,7 +469,7 @@ impl Author {
             .collect()
     }
 
-    /// Harmless forms of what is left out.
+    /// Returns a safe form of a command in `LEFT_OUT`.
     fn harmless(&mut self) -> Vec<Vec<u8>> {
         let lines = [
             "WAIT 1 5",
@@ -509,7 +509,7 @@ impl Author {
         words
     }
 
-    /// What is no request.
+    /// Returns malformed or incomplete RESP.
     fn junk(&mut self) -> Vec<u8> {
         let length = self.below(300);
         match self.rng.below(14) {
@@ -541,7 +541,7 @@ impl Author {
         let mut pieces = Vec::new();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            // Long ones would take for ever in steps of three.
+            // Switch to larger pieces, so that long inputs do not take too long to send.
             let most = if pieces.len() < 1_000 { most } else { 5_000 };
             let (piece, left) = rest.split_at(rest.len().min(1 + self.below(most)));
             pieces.push(piece.to_vec());
@@ -575,7 +575,7 @@ fn full_name(spec: &Spec) -> String {
 }
 
 #[test]
-fn what_is_left_out_by_name_exists_and_everything_else_is_made_up_sooner_or_later() {
+fn the_fuzzer_generates_every_command_that_is_not_excluded() {
     let names: Vec<String> = everything().map(full_name).collect();
     for name in LEFT_OUT.iter().chain(SELDOM) {
         assert!(names.iter().any(|known| known == name), "{name}");

@@ -1,10 +1,9 @@
-//! Clusters that grow and shrink under load, and machines that are replaced: nothing is lost, nobody is told "not there" of
-//! what is, and what moves is close to the least that can.
+//! Adding, removing and replacing nodes under load. No write is lost, no existing key reads as missing, and data movement is near
+//! the minimum.
 //!
-//! `REDYNAMO_GROW_KEYS` sets how many keys there are, `REDYNAMO_GROW_TO` through how many nodes it goes, and
-//! `REDYNAMO_GROW_SLOWER` how many times as long 99 of 100 commands may take meanwhile, which is for a machine of one's own:
-//! `REDYNAMO_GROW_KEYS=1000000 REDYNAMO_GROW_TO="2 3 5 8 3" REDYNAMO_GROW_SLOWER=2 cargo test --release --test cluster
-//! grows_and_shrinks -- --ignored --nocapture`.
+//! `REDYNAMO_GROW_KEYS` sets the number of keys, `REDYNAMO_GROW_TO` the sequence of cluster sizes, and `REDYNAMO_GROW_SLOWER` the
+//! allowed p99 latency factor during a change, which needs a dedicated machine: `REDYNAMO_GROW_KEYS=1000000 REDYNAMO_GROW_TO="2 3
+//! 5 8 3" REDYNAMO_GROW_SLOWER=2 cargo test --release --test cluster grows_and_shrinks -- --ignored --nocapture`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,12 +17,12 @@ use tempfile::TempDir;
 use super::process::{ALONE, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
-/// Clients that go on writing and reading.
+/// The number of clients that read and write in the background.
 const CLIENTS: u64 = 4;
-/// Commands of one pipeline, when all keys are written or read.
+/// The pipeline depth for loading and verifying all keys.
 const AT_ONCE: u64 = 500;
 
-/// Keys unless the environment asks for more.
+/// The default number of keys.
 const ORDINARY: u64 = 40_000;
 
 fn keys() -> u64 {
@@ -37,17 +36,17 @@ fn sizes() -> Vec<usize> {
         .collect()
 }
 
-/// How much longer a change may take than with the ordinary number of keys.
+/// Returns the extra time allowed for a layout change with more than the default number of keys.
 fn longer() -> Duration {
     Duration::from_millis(2 * keys().saturating_sub(ORDINARY))
 }
 
-/// A cluster of which nodes come and go.
+/// A cluster whose size changes during a test.
 struct Growing {
     nodes: Vec<Node>,
     made: usize,
     dir: TempDir,
-    /// Where clients may turn to.
+    /// The client ports of the current members.
     ports: Arc<Mutex<Vec<u16>>>,
 }
 
@@ -78,12 +77,12 @@ impl Growing {
         self.nodes.push(node);
     }
 
-    /// What a node says of layouts.
+    /// Returns a node's reply to `DYNAMO.LAYOUT`.
     fn layout(&self, at: usize) -> Value {
         self.nodes[at].wire().say("DYNAMO.LAYOUT")
     }
 
-    /// Waits until every node says that the layout of this version is in force, and none is on its way.
+    /// Waits until every node reports at least this layout version and no change in progress.
     fn wait_for(&self, version: i64) {
         let began = Instant::now();
         for at in 0..self.nodes.len() {
@@ -103,7 +102,7 @@ impl Growing {
         }
     }
 
-    /// Has `at` say what is staged until there is as much as that.
+    /// Waits until node `at` reports at least `count` staged layout changes.
     fn wait_until_staged(&self, at: usize, count: usize) {
         let began = Instant::now();
         while self.layout(at).field("staged").items().len() < count {
@@ -112,7 +111,7 @@ impl Growing {
         }
     }
 
-    /// Becomes so many nodes by one change; answers how many partitions and rows moved for each that had to.
+    /// Resizes the cluster in one layout change. Returns the partitions and rows moved, each as a multiple of the minimum.
     fn become_so_many(&mut self, count: usize) -> (f64, f64) {
         let before = self.nodes.len();
         let version = self.layout(0).field("version").int();
@@ -140,7 +139,7 @@ impl Growing {
         );
         while self.nodes.len() > count {
             let mut gone = self.nodes.pop().unwrap();
-            // It gives away and forgets all that it had first.
+            // A leaving node transfers and deletes its data before it exits.
             while gone.ended().is_none() && began.elapsed() < longer() {
                 sleep(Duration::from_millis(20));
             }
@@ -174,24 +173,24 @@ impl Growing {
     }
 }
 
-/// Clients under way.
+/// Running background clients.
 struct Load {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<BTreeMap<u64, u64>>>,
     told: Arc<Told>,
 }
 
-/// What clients were told.
+/// Retry and latency statistics of all clients.
 #[derive(Default)]
 struct Told {
     /// Commands that were tried again.
     retried: AtomicU64,
-    /// How long each took since that was last asked.
+    /// Command latencies since the last report.
     times: Mutex<Vec<Duration>>,
 }
 
 impl Told {
-    /// Prints how long commands took since this was last asked; answers the 99th percentile, in milliseconds.
+    /// Prints and resets the latency statistics. Returns the p99 in milliseconds.
     fn print_times(&self, during: &str) -> f64 {
         let mut times = std::mem::take(&mut *self.times.lock().unwrap());
         times.sort();
@@ -228,7 +227,7 @@ impl Load {
         }
     }
 
-    /// Ends it; answers what every key holds that was written meanwhile.
+    /// Stops the clients, and returns the last value written to each key.
     fn end(self) -> BTreeMap<u64, u64> {
         self.stop.store(true, Ordering::Relaxed);
         let written = self
@@ -244,7 +243,7 @@ impl Load {
     }
 }
 
-/// One that writes keys of its own, those whose number is its own modulo all clients, and reads any of them.
+/// A client that reads and writes only the keys whose number modulo `CLIENTS` equals its own.
 struct Client {
     name: u64,
     ports: Arc<Mutex<Vec<u16>>>,
@@ -288,7 +287,7 @@ impl Client {
         sleep(Duration::from_millis(2));
     }
 
-    /// Asks until it is answered. What may or may not have been done can be done again: each value is written once.
+    /// Retries a command until it succeeds. Retrying after an unknown outcome is safe, because the writes are idempotent.
     fn ask(&mut self, words: &[&str]) -> Value {
         let began = Instant::now();
         loop {
@@ -353,7 +352,7 @@ fn check(wire: &mut Wire, written: &BTreeMap<u64, u64>) {
     }
 }
 
-/// How long commands are measured while nothing moves.
+/// Returns how long baseline latency is measured between layout changes.
 fn calm() -> Duration {
     Duration::from_secs(1 + keys() / 50_000)
 }
@@ -372,7 +371,7 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
             .all(|reply| *reply == Value::from("OK"))
     );
     (0..3).for_each(|_| cluster.add(&[]));
-    // One change for each that came, or one for several.
+    // Several joins may share one layout change, so wait for ownership instead of a layout version.
     let began = Instant::now();
     let owns = |layout: &Value| {
         layout
@@ -426,7 +425,7 @@ fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
 }
 
 #[test]
-fn a_drained_node_that_joins_again_takes_its_share_again() {
+fn a_drained_node_owns_partitions_again_after_it_rejoins() {
     let mut growing = Growing::of_one();
     for _ in 0..3 {
         growing.add(&[]);
@@ -448,7 +447,7 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
     ];
     for (order, owns) in orders {
         let began = Instant::now();
-        // The layout before it may be on its way still.
+        // The previous layout change may still be in progress.
         while wire.say(&format!("DYNAMO.{order}")) != Value::from("OK") {
             assert!(
                 began.elapsed() < TIMEOUT,
@@ -471,7 +470,7 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
 mod long {
     use super::*;
 
-    /// A leaving node may hear of its own removal before it exits, which must not be an error.
+    /// A leaving node may learn of its own removal before it exits, which must not be an error.
     #[test]
     #[ignore = "long: several changes of the layout under load"]
     fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
@@ -490,7 +489,7 @@ mod long {
             let meanwhile = load.told.print_times("meanwhile");
             sleep(calm());
             let after = load.told.print_times("after it");
-            // With more nodes a command has further to go, whatever moves.
+            // Latency also depends on the cluster size, so compare with the slower baseline.
             let slower = meanwhile / before.max(after);
             println!(
                 "{slower:.2} times as long as without it; {partitions:.2} times the least partitions, {rows:.2} times the least rows"
@@ -501,7 +500,7 @@ mod long {
                 partitions <= 1.1,
                 "{partitions} times as many partitions as had to"
             );
-            // What is written meanwhile is on its way to some when they compare.
+            // Concurrent writes that are in flight when replicas compare their data add to the rows transferred.
             assert!(rows <= 1.2, "{rows} times as many rows as had to");
         }
         let written = load.end();

@@ -1,4 +1,4 @@
-//! What `HOTKEYS` measures. Its errors are in `tests/differential/newer/hotkeys.txt`.
+//! The statistics of `HOTKEYS`. Its errors are tested in `tests/differential/newer/hotkeys.txt`.
 
 use super::cluster_mode::{cluster_of, modes};
 use super::process::{Cluster, eventually};
@@ -10,7 +10,7 @@ fn result(wire: &mut Wire, field: &str) -> Value {
 }
 
 #[test]
-fn keys_are_ranked_by_their_bytes_and_time() {
+fn hotkeys_ranks_keys_by_network_bytes_and_cpu_time() {
     let cluster = Cluster::of(1, &[]);
     let wire = &mut cluster.nodes[0].wire();
     ok(
@@ -61,7 +61,7 @@ fn keys_are_ranked_by_their_bytes_and_time() {
 }
 
 #[test]
-fn only_a_sample_of_the_selected_slots_counts() {
+fn hotkeys_honours_the_sample_and_slots_options() {
     let cluster = cluster_of(1);
     let wire = &mut Wire::to(modes(&cluster)[0]);
     assert_eq!(

@@ -1,7 +1,7 @@
 //! `redynamo import` from real servers and their files.
 //!
-//! `REDYNAMO_IMPORT_SERVER` names another program than `redis-server` as the source. `REDYNAMO_IMPORT_KEYS` and
-//! `REDYNAMO_IMPORT_RATE` set the keys and the writes a second of the two tests "under_load"; see `benches/import.py`.
+//! `REDYNAMO_IMPORT_SERVER` replaces `redis-server` as the source. `REDYNAMO_IMPORT_KEYS` and `REDYNAMO_IMPORT_RATE` set the key
+//! count and writes per second of the two `under_load` tests; see `benches/import.py`.
 
 mod at_start;
 mod data;

@@ -34,7 +34,7 @@ fn keys(node: &Node) -> i64 {
     node.wire().say("DBSIZE").int()
 }
 
-/// Three nodes with one copy of each key, and their backup `b`.
+/// Starts three nodes with one replica per key, writes keys, and takes a backup named `b`.
 fn backed_up() -> Cluster {
     let words = "--partitions 16 --replicas 1 --read-quorum 1 --write-quorum 1";
     let cluster = Cluster::of(3, &words.split(' ').collect::<Vec<_>>());
@@ -50,7 +50,7 @@ fn backed_up() -> Cluster {
 fn a_restore_names_the_missing_files_and_finds_them_on_any_node() {
     let (old, new) = (backed_up(), Cluster::of(2, &SMALL));
     let node = &new.nodes[0];
-    // Two copies of one file make up for no other.
+    // A duplicate of one node's backup file must not count for a missing file.
     for node in &new.nodes {
         copy(&directory(&old.nodes[0]), &directory(node));
     }
@@ -73,7 +73,7 @@ fn a_restore_names_the_missing_files_and_finds_them_on_any_node() {
 }
 
 #[test]
-fn the_manifests_of_the_former_release_show_what_is_missing() {
+fn missing_backup_files_are_detected_with_manifests_of_the_previous_release() {
     let (old, new) = (backed_up(), Cluster::of(1, &SMALL));
     let node = &new.nodes[0];
     for from in old.nodes[..2].iter().map(directory) {
@@ -96,7 +96,7 @@ fn the_manifests_of_the_former_release_show_what_is_missing() {
 }
 
 #[test]
-fn a_lost_or_damaged_file_in_a_data_directory_needs_partial() {
+fn restoring_with_a_lost_or_damaged_backup_file_requires_the_partial_option() {
     let (old, new) = (backed_up(), Cluster::of(2, &SMALL));
     let node = &old.nodes[0];
     assert_eq!(node.wire().say("FLUSHALL"), "OK".into());
@@ -123,7 +123,7 @@ fn a_lost_or_damaged_file_in_a_data_directory_needs_partial() {
 }
 
 #[test]
-fn the_list_tells_a_whole_backup_from_one_that_dead_nodes_missed() {
+fn the_backup_list_distinguishes_complete_from_incomplete_backups() {
     let mut cluster = Cluster::of(3, &SMALL);
     let listed = |node: &Node| -> Json {
         let row = |one: &Json| {
@@ -170,7 +170,7 @@ fn the_list_tells_a_whole_backup_from_one_that_dead_nodes_missed() {
 
 #[test]
 fn a_backup_fails_if_the_nodes_do_not_share_their_location() {
-    // A relative path starts at each node's own directory.
+    // A relative backup location resolves inside each node's own data directory.
     let cluster = Cluster::of(3, &["--partitions", "16", "--backup-location", "unmounted"]);
     fails(
         &cluster.nodes[0],
@@ -179,7 +179,7 @@ fn a_backup_fails_if_the_nodes_do_not_share_their_location() {
     );
 }
 
-/// The names that the schedule gives on each day. The backup `b` in `directory` tells the cluster's id.
+/// Returns a function from a day to its scheduled backup's name. The cluster id comes from the manifest in `directory`.
 fn scheduled_names(directory: &Path) -> impl Fn(u32) -> String + use<> {
     let cluster = manifest_in(directory)["cluster"]
         .as_str()
@@ -189,9 +189,9 @@ fn scheduled_names(directory: &Path) -> impl Fn(u32) -> String + use<> {
 }
 
 #[test]
-fn incomplete_scheduled_backups_are_reported_and_push_out_no_complete_one() {
+fn incomplete_scheduled_backups_are_reported_and_never_replace_a_complete_one() {
     let shared = tempfile::tempdir().unwrap();
-    // In a data directory the incomplete ones push out each other.
+    // In a data directory, newer incomplete backups replace older incomplete ones.
     for (location, kept) in [
         ("", &[2, 4, 5][..]),
         (shared.path().to_str().unwrap(), &[2, 3, 4, 5]),
@@ -214,7 +214,7 @@ fn incomplete_scheduled_backups_are_reported_and_push_out_no_complete_one() {
         } else {
             shared.path().join("b")
         });
-        // The second time, this node sees a complete backup even if it finishes first.
+        // Repeat day 2, so that this node sees a complete backup even if it finishes before its peers.
         for day in [1, 2, 2] {
             succeeds(node, &format!("backup {}", of_day(day)));
         }
@@ -261,7 +261,7 @@ fn a_start_without_backup_keep_removes_no_backup() {
 }
 
 #[test]
-fn writing_anew_counts_the_keys_that_it_skips() {
+fn a_restore_as_new_writes_reports_written_and_skipped_key_counts() {
     let cluster = Cluster::of(1, &SMALL);
     let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
     wire.say("MSET a 1 b 2 c 3");

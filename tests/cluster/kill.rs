@@ -1,5 +1,5 @@
-//! The promise that matters most: three nodes, clients that write through all of them, and nodes that die by SIGKILL in
-//! the middle. What was acknowledged is there, what was refused is not, and every increment counts once.
+//! Kills nodes with SIGKILL while clients write through all three. Acknowledged writes must survive, refused writes must not
+//! appear, and no increment may count twice.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,49 +11,47 @@ use redynamo::base::rng::Rng;
 use super::process::{ALONE, Cluster, TIMEOUT, holdings};
 use super::wire::{Value, Wire, request};
 
-/// Clients that write, as many on each node.
+/// The number of writing clients, spread evenly over the nodes.
 const WORKERS: usize = 12;
-/// Counters that all of them increment.
+/// The number of counters that all clients increment.
 const COUNTERS: usize = 200;
-/// Keys of each client's own that it writes again and again.
+/// The number of private keys that each client overwrites repeatedly.
 const REWRITTEN: u64 = 20;
-/// Keys of each client's own that it appends to.
+/// The number of private keys that each client appends to.
 const LOGS: u64 = 5;
-/// How long after a death requests may fail: those that were in flight, until the last of them gives up.
+/// Requests may fail for this long after a kill, until those in flight have timed out.
 const GRACE: Duration = Duration::from_secs(3);
 
 fn keys() -> u64 {
     std::env::var("REDYNAMO_KILL_KEYS").map_or(10_000, |text| text.parse().unwrap())
 }
 
-/// How many times a node dies.
+/// Returns the number of node kills in a run.
 fn kills() -> u64 {
     std::env::var("REDYNAMO_KILLS").map_or(2, |text| text.parse().unwrap())
 }
 
-/// What a client does.
 #[derive(Debug, Clone, Copy)]
 enum Op {
-    /// Writes a key that nobody else writes, once.
+    /// Writes a unique key once.
     Set(u64),
-    /// Writes two such keys, which most often lie with two coordinators.
+    /// Writes two unique keys in one command.
     Pair(u64),
     /// Writes the next version of a key that only this client writes.
     Rewrite { key: u64, version: u64 },
-    /// Adds to the end of a key that only this client writes: the coordinator must know what is
-    /// there already.
+    /// Appends to a private key, which requires the coordinator to have the current value.
     Append { key: u64, id: u64 },
-    /// Counts.
+    /// Increments the shared counter with this index.
     Increment(usize),
 }
 
-/// What a client knows of what it did.
+/// The result of an operation as its client sees it.
 #[derive(Debug, Clone, PartialEq)]
 enum Outcome {
     Done,
-    /// An error that says that nothing was done.
+    /// An error that guarantees that the write was not applied.
     Refused(String),
-    /// An error that says that nobody knows, or a connection that broke.
+    /// An `UNKNOWN` error or a broken connection: the write may have been applied.
     Unknown(String),
 }
 
@@ -69,13 +67,12 @@ impl Outcome {
     }
 }
 
-/// A way to talk to a node.
 trait Client {
-    /// Runs operations and says what became of each; whether the connection is still good.
+    /// Runs operations, and returns their outcomes and whether the connection is still usable.
     fn run(&mut self, name: usize, ops: &[Op]) -> (Vec<Outcome>, bool);
 }
 
-/// Redis' client library for Rust, one command at a time.
+/// A redis-rs client that sends one command at a time.
 struct Library(redis::Connection);
 
 impl Library {
@@ -110,7 +107,7 @@ impl Client for Library {
                         )));
                     }
                     None => {
-                        // What was not sent is another client's to try.
+                        // The caller sends the remaining operations on a new connection.
                         outcomes.push(Outcome::Unknown(error.to_string()));
                         return (outcomes, false);
                     }
@@ -121,7 +118,7 @@ impl Client for Library {
     }
 }
 
-/// Many commands at once.
+/// A client that pipelines its commands.
 struct Pipeline(Wire);
 
 impl Client for Pipeline {
@@ -193,30 +190,30 @@ fn counter_key(counter: usize) -> String {
     format!("counter:{counter}")
 }
 
-/// What became of the versions of a key that is written again and again.
+/// The versions that a repeatedly overwritten key may hold.
 #[derive(Default)]
 struct Versions {
     acknowledged: u64,
-    /// May be there or come yet.
+    /// Versions whose writes have an unknown outcome and may still take effect.
     unknown: Vec<u64>,
 }
 
-/// All that a client did.
+/// A client's operations and their outcomes.
 struct ClientLog {
     sets: Vec<(u64, Outcome)>,
     pairs: Vec<(u64, Outcome)>,
     rewritten: BTreeMap<u64, Versions>,
     appended: BTreeMap<u64, Vec<(u64, Outcome)>>,
-    /// By counter: acknowledged, unknown.
+    /// Per counter, the number of acknowledged increments and of those with an unknown outcome.
     increments: Vec<(u64, u64)>,
     failures: Vec<(Instant, String)>,
 }
 
-/// A client, and where it is.
+/// A writing client that switches to the next node when its connection fails.
 struct Worker<'t> {
     name: usize,
     ports: &'t [u16],
-    /// The node that the client talks to now, counted from its own node.
+    /// The offset of the current node from the client's preferred node.
     away: usize,
     client: Option<Box<dyn Client>>,
     client_log: ClientLog,
@@ -265,7 +262,7 @@ impl Worker<'_> {
             if failed {
                 sleep(Duration::from_millis(20));
             } else if self.away > 0 && rng.chance(0.02) {
-                // Its own node may have returned.
+                // Reconnect to the preferred node, which may have restarted.
                 self.away = 0;
                 self.client = None;
             }
@@ -273,7 +270,7 @@ impl Worker<'_> {
         self.client_log
     }
 
-    /// The connection, made anew if need be, to the next node that accepts one.
+    /// Returns the connection, reconnecting to the next available node if necessary.
     fn client(&mut self) -> &mut dyn Client {
         let began = Instant::now();
         while self.client.is_none() {
@@ -327,7 +324,7 @@ impl Worker<'_> {
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_killed_and_return() {
+fn killing_nodes_loses_no_acknowledged_write_and_duplicates_no_increment() {
     let _alone = ALONE
         .lock()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -361,7 +358,7 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
         .filter(|(at, _)| is_late(at))
         .map(|(at, why)| (at.duration_since(began), why))
         .collect();
-    // A busy machine answers too late now and then, even with all nodes alive.
+    // Allow a few failures unrelated to kills: a busy machine causes occasional timeouts.
     assert!(
         late.len() as u64 <= keys() / 1000,
         "deaths at {:?}, failures at {late:?}",
@@ -369,7 +366,7 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
     );
 }
 
-/// Every client's log, and when nodes died.
+/// Runs the workload, and returns each client's log and the times of the kills.
 fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<ClientLog>, Vec<Instant>) {
     let share = keys() / WORKERS as u64;
     let ports = cluster.ports();
@@ -402,7 +399,7 @@ fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<ClientLog>, Vec<Instant>
             .collect();
         let mut deaths = Vec::new();
         for death in 0..kills() {
-            // The middle one first, and the one that the others joined.
+            // Kill the second node first, then the founding node.
             let node = &mut cluster.nodes[[1, 0, 2][death as usize % 3]];
             wait_for(done, total * (4 * death + 1) / (4 * kills()));
             deaths.push(Instant::now());
@@ -471,7 +468,7 @@ fn report(client_logs: &[ClientLog], deaths: &[Instant]) {
         .iter()
         .flat_map(|client_log| &client_log.failures)
     {
-        // Milliseconds since the last death before it.
+        // Milliseconds between the preceding kill and this failure.
         let death = deaths.iter().filter(|death| *death <= at).max();
         let after = death.map_or(-1, |death| at.duration_since(*death).as_millis() as i128);
         let kind = kinds.entry(why).or_insert((0, after, after));
@@ -482,7 +479,7 @@ fn report(client_logs: &[ClientLog], deaths: &[Instant]) {
     }
 }
 
-/// Reads everything through one node.
+/// Reads all keys through one node, and checks them against the client logs.
 fn check(port: u16, client_logs: &[ClientLog]) {
     let mut wire = Wire::to(port);
     let mut wrong = Vec::new();
@@ -568,7 +565,7 @@ fn check(port: u16, client_logs: &[ClientLog]) {
     );
 }
 
-/// What is wrong with a log: everything acknowledged is in it, in order and once, and nothing that was refused.
+/// Returns an error unless `held` contains every acknowledged append once and in order, and no refused append.
 fn misfit(held: &str, appended: &[(u64, Outcome)]) -> Option<String> {
     let mut rest = held
         .split_whitespace()
@@ -589,7 +586,7 @@ fn misfit(held: &str, appended: &[(u64, Outcome)]) -> Option<String> {
         .map(|id| format!("{id} should not be there, or only once"))
 }
 
-/// Asks again for what too few replicas answered in time: that says nothing of what is there.
+/// Reads keys, retrying those that fail with `NOREPLICAS`.
 fn get(wire: &mut Wire, keys: impl Iterator<Item = String>) -> Vec<Option<String>> {
     let requests: Vec<_> = keys.map(|key| request(&["GET", &key])).collect();
     let mut values = wire.pipeline(&requests);

@@ -1,4 +1,4 @@
-//! Large collections, values and commands: they travel in parts, and must arrive, last and go as a whole.
+//! Large collections, values and commands are transferred in chunks, but must be read, stored and deleted atomically.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,8 @@ use super::wire::{Value, Wire, request};
 const ELEMENTS: usize = 11_000;
 const KB: usize = 1 << 10;
 const MB: usize = 1 << 20;
-/// Where a string is stored or sent in another way: sector, longest row that is edited or written, page, part, file.
+/// Size thresholds at which strings are stored or sent differently: sector, inline edit, inline write, page, transfer chunk and
+/// blob file.
 const BORDERS: [usize; 6] = [512, 4 * KB, 16 * KB, 32 * KB, MB, 4 * MB];
 
 fn fill(wire: &mut Wire) {
@@ -47,7 +48,7 @@ fn fill(wire: &mut Wire) {
 }
 
 #[test]
-fn an_intersection_across_partitions_is_counted_no_further_than_its_limit() {
+fn intersection_cardinality_across_partitions_stops_at_its_limit() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     fill(&mut wire);
@@ -71,13 +72,13 @@ fn an_intersection_across_partitions_is_counted_no_further_than_its_limit() {
         let forwards = || node.figure("redynamo_forwards_total");
         let before = forwards();
         assert_eq!(node.wire().say("ZINTERCARD 2 s z LIMIT 1"), Value::Int(1));
-        // The type and size of each, one page, and one look at the other.
+        // Expected forwards: the type and size of each key, one page of the first, and one lookup in the second.
         assert!(forwards() - before <= 6, "{}", forwards() - before);
     }
 }
 
 #[test]
-fn large_collections_come_whole_and_in_their_place_through_every_node() {
+fn large_collection_replies_are_complete_and_ordered_through_every_node() {
     let cluster = Cluster::of(3, &[]);
     fill(&mut cluster.nodes[0].wire());
     for (node, protocols) in cluster.nodes.iter().zip([&["2", "3"][..], &["2"], &["3"]]) {
@@ -169,9 +170,9 @@ fn large_collections_come_whole_and_in_their_place_through_every_node() {
     }
 }
 
-/// Of streams that lie in one slot, and in several; beside such as are short or have nothing.
+/// Covers streams in one slot and in several, mixed with short and missing streams.
 #[test]
-fn streams_of_any_length_are_read_together_through_every_node() {
+fn xread_returns_long_and_short_streams_together_through_every_node() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     for (key, entries) in [
@@ -239,7 +240,7 @@ fn streams_of_any_length_are_read_together_through_every_node() {
     }
 }
 
-/// Through every node, while others add and remove what was not there throughout.
+/// Scans through every node while another client adds and removes extra members.
 #[test]
 fn scans_of_large_collections_are_complete_while_they_change() {
     let cluster = Cluster::of(3, &[]);
@@ -295,9 +296,9 @@ fn scanned(wire: &mut Wire, command: &str, key: &str, each: usize) -> BTreeSet<S
     }
 }
 
-/// A reply of which the rest is at another node that dies: the client does not take half of it for all, and does not wait.
+/// If the node that streams a reply dies, the client must neither hang nor accept the truncated reply.
 #[test]
-fn a_reply_whose_rest_is_lost_ends_the_connection() {
+fn the_connection_closes_if_the_coordinator_dies_while_streaming_a_reply() {
     const MEMBERS: usize = 10_000;
     let mut cluster = Cluster::of(3, &[]);
     let text = "x".repeat(2_000);
@@ -327,7 +328,7 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     stream.read_exact(&mut first).unwrap();
     assert_eq!(&first, b"*10000\r\n");
     cluster.nodes[holder].kill();
-    // An end or a reset, but no silence.
+    // Expect EOF or a connection reset, not a timeout.
     let ended = stream.read_to_end(&mut rest);
     assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset));
     assert!(
@@ -337,7 +338,7 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     );
 }
 
-/// Numbers that follow from a seed.
+/// A seeded pseudo-random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -350,7 +351,7 @@ impl Dice {
         BORDERS[self.below(BORDERS.len())] + self.below(5) - 2
     }
 
-    /// Neighbours differ, and the period is a prime, so that bytes in a wrong place are noticed.
+    /// Returns test data in which adjacent bytes differ and the period is prime, so that misplaced bytes are detected.
     fn bytes(&mut self, length: usize) -> Vec<u8> {
         let mut period = vec![self.below(256) as u8];
         for at in 1..length.min(65_521) {
@@ -360,7 +361,7 @@ impl Dice {
     }
 }
 
-/// The words of a line, and behind them `last` unless it is empty.
+/// Splits `line` into arguments, and appends `last` unless it is empty.
 fn words_of(line: &str, last: &[u8]) -> Vec<Vec<u8>> {
     let words = line.split(' ').map(str::as_bytes).chain([last]);
     words
@@ -369,14 +370,14 @@ fn words_of(line: &str, last: &[u8]) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// A command that must not fail. Unlike [`Wire::call`], it does not print its megabytes if it does.
+/// Runs a command that must succeed. Unlike [`Wire::call`], does not print the large argument on failure.
 fn must(wire: &mut Wire, line: &str, last: &[u8]) -> Value {
     let reply = wire.try_call(&words_of(line, last)).expect(line);
     assert!(!reply.is_error(), "{line}: {reply:?}");
     reply
 }
 
-/// Compares a reply, and says where it differs instead of printing it.
+/// Asserts that two replies are equal, printing only the position of the first difference.
 #[track_caller]
 fn assert_same(got: &Value, wanted: &Value, what: &str) {
     match (got, wanted) {
@@ -396,7 +397,7 @@ fn assert_same(got: &Value, wanted: &Value, what: &str) {
     }
 }
 
-/// Asks for a string, which is missing if `wanted` is empty.
+/// Asserts that `line` returns `wanted`, or nil if `wanted` is empty.
 #[track_caller]
 fn assert_reads(wire: &mut Wire, line: &str, wanted: &[u8]) {
     let wanted = (!wanted.is_empty()).then(|| Value::Text(wanted.to_vec()));
@@ -411,13 +412,14 @@ fn kill_and_restart_all(cluster: &mut Cluster) {
     cluster.wait_until_whole();
 }
 
-/// The bytes that an edit writes to; the string grows to hold them.
+/// Returns `length` bytes at offset `at`, extending the string with zeros if necessary.
 fn room(string: &mut Vec<u8>, at: usize, length: usize) -> &mut [u8] {
     string.extend(vec![0; (at + length).saturating_sub(string.len())]);
     &mut string[at..at + length]
 }
 
-/// Makes up a command and does it to the model, in which an empty string is a missing key. Returns its words and reply.
+/// Generates a random command and applies it to the model, where an empty string is a missing key. Returns its arguments and
+/// expected reply.
 fn make_up(dice: &mut Dice, keys: [&str; 2], model: [&mut Vec<u8>; 2]) -> (Vec<Vec<u8>>, Value) {
     let ([key, to], [string, other]) = (keys, model);
     let length = string.len();
@@ -489,10 +491,10 @@ fn make_up(dice: &mut Dice, keys: [&str; 2], model: [&mut Vec<u8>; 2]) -> (Vec<V
 }
 
 #[test]
-fn strings_of_all_sizes_are_edited_as_plain_bytes_are_and_outlive_a_kill_of_all_nodes() {
+fn string_edits_at_all_sizes_match_a_model_and_survive_killing_all_nodes() {
     const SCRIPT: &str = "local replies, at = {}, 1 while ARGV[at] do local last = at + ARGV[at] \
                           replies[#replies + 1] = redis.call(unpack(ARGV, at + 1, last)) at = last + 1 end return replies";
-    // Two in one slot and one elsewhere: transactions and scripts over one slot take another way.
+    // Two keys share a slot and one does not, to cover both single-slot and cross-slot execution.
     const KEYS: [&str; 3] = ["{s}a", "{s}b", "c"];
     let mut cluster = Cluster::of(3, &[]);
     let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
@@ -535,7 +537,7 @@ fn strings_of_all_sizes_are_edited_as_plain_bytes_are_and_outlive_a_kill_of_all_
     }
 }
 
-/// Of one string it has an older version and of the other none: patches for either find no base.
+/// The restarted node has an old version of one string and lacks the other, so it cannot apply incremental edits to either.
 #[test]
 fn a_node_that_missed_large_writes_catches_up_while_edits_go_on() {
     let (mut cluster, mut dice) = (Cluster::of(3, &[]), Dice(1));
@@ -574,7 +576,7 @@ fn a_node_that_missed_large_writes_catches_up_while_edits_go_on() {
 }
 
 #[test]
-fn the_file_of_a_large_value_goes_however_the_value_does() {
+fn a_blob_file_is_removed_on_delete_overwrite_expiry_and_flush() {
     let (cluster, value) = (Cluster::of(3, &[]), Dice(2).bytes(5 * MB));
     let mut wire = cluster.nodes[0].wire();
     let files = |node: &Node| fs::read_dir(node.dir.join("blobs")).map_or(0, Iterator::count);
@@ -593,7 +595,7 @@ fn large_fields_elements_and_entries_are_read_back_and_restored_from_their_dumps
     let (cluster, mut dice) = (Cluster::of(3, &[]), Dice(3));
     let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
     let (mut list, mut stream, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-    // So many short ones follow that replies of everything are streamed.
+    // Add enough short elements that full reads are streamed.
     let lengths = [16 * KB + 1, MB + 1, 4 * MB + 1].into_iter();
     for (n, length) in lengths.chain([9; 4_100]).enumerate() {
         let (value, id) = (dice.bytes(length), format!("{}-1", n + 1));
@@ -635,7 +637,7 @@ fn large_fields_elements_and_entries_are_read_back_and_restored_from_their_dumps
 }
 
 #[test]
-fn commands_of_many_elements_are_acknowledged_seen_whole_and_disturb_nobody() {
+fn commands_with_many_elements_are_atomic_and_do_not_fail_other_clients() {
     const MANY: i64 = 30_000;
     const SCRIPT: &str = "for n = 1, 20000 do redis.call('HINCRBY', KEYS[1], n, n) end";
     let mut cluster = Cluster::of(3, &[]);
@@ -691,12 +693,12 @@ fn commands_of_many_elements_are_acknowledged_seen_whole_and_disturb_nobody() {
 }
 
 #[test]
-fn a_request_that_does_not_fit_is_refused_before_its_end_and_the_connection_goes_on() {
+fn an_oversized_request_is_refused_early_and_the_connection_stays_usable() {
     const OOM: &str = "OOM command not allowed when used memory > 'maxmemory'.";
     let cluster = Cluster::of(1, &["--max-in-flight", "8mb"]);
     let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     let value = Dice(4).bytes(20 * MB);
-    // A word follows the value: it too must be skipped.
+    // The node must also skip the argument after the oversized value.
     let set = request(&[&b"SET"[..], b"k", &value, b"NX"]);
     wire.send(&set[..12 * MB]).unwrap();
     assert_eq!(wire.read().unwrap().error(), OOM);
@@ -714,7 +716,7 @@ fn a_request_that_does_not_fit_is_refused_before_its_end_and_the_connection_goes
 }
 
 #[test]
-fn a_backup_with_large_values_is_restored_as_it_was_and_anew() {
+fn a_backup_with_large_values_is_restored_in_both_restore_modes() {
     let (old, new) = (Cluster::of(1, &[]), Cluster::of(3, &[]));
     let (old, new) = (&old.nodes[0], &new.nodes[0]);
     let (mut wire, value) = (old.wire(), Dice(5).bytes(5 * MB));
@@ -737,19 +739,19 @@ fn a_backup_with_large_values_is_restored_as_it_was_and_anew() {
 
 #[test]
 fn a_slow_reader_gets_the_version_it_asked_for_though_it_is_edited_and_deleted() {
-    // More than the sockets between a node and its client hold.
+    // The value exceeds the socket buffers.
     let (cluster, value) = (Cluster::of(3, &[]), Dice(6).bytes(20 * MB));
     let mut wire = cluster.nodes[0].wire();
     must(&mut wire, "SET k", &value);
     let mut readers: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
     for reader in &mut readers {
         reader.send(&request(&["GET", "k"])).unwrap();
-        // Once the reply has begun, its version is chosen.
+        // Wait for the first reply byte, which fixes the version that is read.
         reader.writer().peek(&mut [0]).unwrap();
     }
     must(&mut wire, &format!("SETRANGE k {}", 19 * MB), b"edited");
     must(&mut wire, "DEL k", b"");
-    // Time for the file to be deleted, if nothing keeps it.
+    // Allow time for the blob file to be deleted, which the readers must prevent.
     sleep(Duration::from_secs(5));
     let wanted = Value::Text(value);
     for (reader, node) in readers.iter_mut().zip(&cluster.nodes) {
@@ -759,11 +761,11 @@ fn a_slow_reader_gets_the_version_it_asked_for_though_it_is_edited_and_deleted()
 }
 
 #[test]
-fn a_bit_of_a_large_string_costs_few_bytes_on_disk_and_between_nodes() {
+fn setbit_on_a_large_string_causes_little_disk_and_network_traffic() {
     let (cluster, mut dice) = (Cluster::of(3, &[]), Dice(7));
     let mut wire = cluster.nodes[0].wire();
     must(&mut wire, "DYNAMO.WITH W 3 SET k", &dice.bytes(20 * MB));
-    // Bytes given to `write`, which unlike `write_bytes` count on a file system in memory too.
+    // Use `wchar` from `/proc`, because `write_bytes` does not count writes to tmpfs.
     let written = |node: &Node| -> u64 {
         let io = fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
         let count = io.lines().find_map(|line| line.strip_prefix("wchar: "));
@@ -777,6 +779,6 @@ fn a_bit_of_a_large_string_costs_few_bytes_on_disk_and_between_nodes() {
         must(&mut wire, &line, b"");
     }
     let each = [sum(written) - before.0, sum(sent) - before.1].map(|all| all / 200);
-    // All nodes together stay below one page.
+    // Each `SETBIT` costs less than one 32 KiB page, summed over all nodes.
     assert!(each.iter().all(|bytes| *bytes < 32 * 1024), "{each:?}");
 }

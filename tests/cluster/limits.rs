@@ -1,4 +1,5 @@
-//! Limits, and what is forged: refused clearly, nothing changed, and the connection kept where Redis keeps it.
+//! Oversized or forged input is rejected with a clear error and changes nothing. The connection stays open wherever it does in
+//! Redis.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ fn one_node(words: &[&str]) -> (Node, tempfile::TempDir) {
     (node, dir)
 }
 
-/// What comes until the connection is closed.
+/// Reads replies until the connection closes.
 fn rest(wire: &mut Wire) -> Vec<Value> {
     let mut replies = Vec::new();
     loop {
@@ -38,7 +39,7 @@ fn rest(wire: &mut Wire) -> Vec<Value> {
 }
 
 #[test]
-fn a_forged_or_foreign_context_is_refused_and_changes_nothing() {
+fn an_invalid_causal_context_is_refused_and_changes_nothing() {
     let cluster = Cluster::of(3, &[]);
     let (other, _dir) = one_node(&[]);
     let mut wire = cluster.nodes[0].wire();
@@ -84,7 +85,7 @@ fn a_forged_or_foreign_context_is_refused_and_changes_nothing() {
         }
     }
     assert_eq!(*wire.say("DYNAMO.GET k").field("siblings"), before);
-    // The sound one still does what it is for.
+    // The valid context still resolves the siblings.
     assert_eq!(
         wire.call(&[b"DYNAMO.PUT".as_slice(), b"k", &sound, b"both"]),
         Value::from("OK")
@@ -126,7 +127,7 @@ fn a_key_over_the_limit_is_refused_and_the_connection_kept() {
 }
 
 #[test]
-fn a_bulk_over_the_limit_is_redis_protocol_error_and_ends_the_connection() {
+fn an_oversized_bulk_string_is_a_protocol_error_and_closes_the_connection() {
     let (node, _dir) = one_node(&["--proto-max-bulk-len", "1mb"]);
     let mut wire = node.wire();
     let most = vec![b'x'; 1 << 20];
@@ -149,7 +150,7 @@ fn a_bulk_over_the_limit_is_redis_protocol_error_and_ends_the_connection() {
 }
 
 #[test]
-fn who_has_not_authenticated_gets_little_room() {
+fn unauthenticated_clients_are_limited_to_small_requests() {
     let (node, _dir) = one_node(&["--requirepass", "secret"]);
     let refused = |bytes: &[u8], why: &str| {
         let mut wire = node.wire();
@@ -196,11 +197,11 @@ fn who_has_not_authenticated_gets_little_room() {
 }
 
 #[test]
-fn many_connections_that_have_not_authenticated_cost_little() {
+fn unauthenticated_connections_use_little_memory() {
     const COUNT: usize = 500;
     let (node, _dir) = one_node(&["--requirepass", "secret"]);
     let before = node.resident_bytes();
-    // Each has sent as much as it may without being a whole request.
+    // Each connection sends an incomplete request with arguments of the maximum length allowed before `AUTH`.
     let mut held = Vec::new();
     let begun = [
         b"*3\r\n$16384\r\n".as_slice(),
@@ -226,7 +227,7 @@ fn is_served(wire: &mut Wire) -> bool {
         .is_ok_and(|reply| reply == Value::from("PONG"))
 }
 
-/// A connection that has a place. Until the node has noticed that earlier ones are closed, it may find none.
+/// Connects until `maxclients` admits the connection. The node may not have noticed earlier disconnects yet.
 fn admitted(node: &Node) -> Wire {
     let began = Instant::now();
     loop {
@@ -252,7 +253,7 @@ fn clients_beyond_maxclients_are_turned_away_with_redis_error() {
 }
 
 #[test]
-fn a_place_that_comes_free_goes_to_the_client_that_came_first() {
+fn at_maxclients_the_earliest_waiting_client_is_admitted_first() {
     let (node, _dir) = one_node(&["--maxclients", "1"]);
     for _ in 0..50 {
         let leaving = admitted(&node);
@@ -261,7 +262,7 @@ fn a_place_that_comes_free_goes_to_the_client_that_came_first() {
         std::thread::sleep(Duration::from_millis(2));
         drop(leaving);
         std::thread::sleep(Duration::from_millis(2));
-        // After 20 ms the first may have been turned away with good reason.
+        // A client waits only 20 ms for admission, after which a later client may be served instead.
         assert!(!is_served(&mut node.wire()) || began.elapsed() >= Duration::from_millis(20));
     }
 }
@@ -282,7 +283,7 @@ fn a_client_that_never_reads_does_not_fill_the_nodes_memory() {
         .set_write_timeout(Some(std::time::Duration::from_millis(300)))
         .unwrap();
     let gets = request(&["GET", "k"]).repeat(1_000);
-    // A gigabyte of replies is asked for a hundred times over.
+    // Request up to 100 GB of replies.
     for _ in 0..100 {
         if std::io::Write::write_all(&mut writer, &gets).is_err() {
             break;
@@ -294,7 +295,7 @@ fn a_client_that_never_reads_does_not_fill_the_nodes_memory() {
 }
 
 #[test]
-fn a_reply_above_the_output_limit_ends_the_connection_and_no_other() {
+fn a_reply_above_the_output_buffer_limit_closes_only_its_own_connection() {
     let (node, _dir) = one_node(&["--client-output-buffer-limit", "normal", "100000", "0", "0"]);
     let mut other = node.wire();
     for (key, bytes) in [("large", 200_000), ("small", 100_000)] {
@@ -318,7 +319,7 @@ fn a_reply_above_the_output_limit_ends_the_connection_and_no_other() {
 }
 
 #[test]
-fn what_is_set_while_a_node_runs_holds_from_then_on() {
+fn config_set_changes_the_eviction_policy_and_script_timeout_immediately() {
     let (node, _dir) = one_node(&[]);
     let mut wire = node.wire();
     wire.say("SET k x");

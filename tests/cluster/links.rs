@@ -1,4 +1,4 @@
-//! Links between nodes: encrypted, and with another secret, while clients go on.
+//! Enabling TLS on peer links and rotating the cluster secret under load.
 
 use std::thread::{scope, sleep};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use super::process::{Cluster, Node, eventually};
 use super::users::ok;
 use super::wire::{Value, request};
 
-/// Longer than a link that no longer counts is served.
+/// Longer than the grace period of links that use outdated credentials.
 const GRACE: Duration = Duration::from_millis(6_500);
 
 #[test]
 fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails() {
     let certificates = Certificates::new();
-    // Every write needs all links.
+    // With W = 3, a broken link fails writes.
     let cluster = Cluster::of(
         3,
         &[
@@ -102,10 +102,10 @@ fn a_node_that_is_left_with_the_old_secret_loses_its_links() {
 }
 
 #[test]
-fn a_node_needs_both_a_certificate_of_the_authority_and_the_secret() {
+fn a_joining_node_needs_both_a_trusted_certificate_and_the_cluster_secret() {
     let ours = Certificates::new();
     let theirs = Certificates::new();
-    // The stranger trusts us; we do not trust it.
+    // The foreign node trusts the cluster's CA, but not vice versa.
     let both = [&ours, &theirs]
         .map(|each| std::fs::read(each.path("ca.crt")).unwrap())
         .concat();

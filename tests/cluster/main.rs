@@ -1,7 +1,7 @@
-//! Nodes as people run them: real processes on loopback, killed, restarted, damaged, and fed with nonsense.
+//! End-to-end tests that run, kill, restart, corrupt and fuzz real node processes on loopback.
 //!
-//! `REDYNAMO_KILL_KEYS` sets how many keys are written while nodes die, `REDYNAMO_KILLS` how many times one dies, and
-//! `REDYNAMO_FUZZ` how many requests are made up.
+//! `REDYNAMO_KILL_KEYS` sets the number of keys in the kill test, `REDYNAMO_KILLS` the number of kills, and `REDYNAMO_FUZZ` the
+//! number of random requests.
 
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 

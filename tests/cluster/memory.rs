@@ -29,7 +29,7 @@ fn limited(nodes: usize) -> Cluster {
     )
 }
 
-/// Checks the most memory that a node has had, which is to be within a tenth of its limit.
+/// Asserts that a node's peak resident memory exceeds `maxmemory` by at most 10 %.
 fn check_peak(node: &Node) {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:"));
@@ -52,7 +52,7 @@ fn for_each(
     }
 }
 
-/// Whether a command was refused for memory; any other error fails the test.
+/// Returns whether a reply is an out-of-memory error. Any other error fails the test.
 fn is_refused(reply: &Value) -> bool {
     let says = |what| reply.is_error() && reply.error().contains(what);
     let is_refused = says("OOM ") || says("not enough memory");
@@ -60,7 +60,7 @@ fn is_refused(reply: &Value) -> bool {
     is_refused
 }
 
-/// Adds so many members to a set or sorted set, a hundred at a time.
+/// Adds `count` members to a set or sorted set, 100 per command.
 fn add_members(node: &Node, command: &str, key: &str, count: usize) {
     let mut wire = node.wire();
     for first in (0..count).step_by(100) {
@@ -73,14 +73,14 @@ fn add_members(node: &Node, command: &str, key: &str, count: usize) {
     }
 }
 
-/// Sizes change over time, so that the room of earlier values does not fit later ones.
+/// Returns a value whose size changes during the run, to provoke memory fragmentation.
 fn value(n: usize) -> String {
     let len = [100, 20, 300, 60][n * 4 / sizes().1];
     format!("{n:len$}")
 }
 
 #[test]
-fn clients_that_do_not_read_wait_and_those_that_send_without_end_are_closed() {
+fn slow_readers_are_paused_and_clients_that_send_endlessly_are_disconnected() {
     let cluster = limited(1);
     let (node, value) = (&cluster.nodes[0], "v".repeat(10_000));
     assert_eq!(node.wire().call(&["SET", "k", &value]), Value::from("OK"));
@@ -98,10 +98,10 @@ fn clients_that_do_not_read_wait_and_those_that_send_without_end_are_closed() {
 }
 
 #[test]
-fn keys_whose_deadlines_are_not_in_memory_expire() {
+fn keys_expire_even_if_the_expiry_index_does_not_fit_in_memory() {
     let cluster = limited(1);
     let (node, keys) = (&cluster.nodes[0], sizes().1 / 4);
-    // All at once, so that none is reaped before the index has spilled.
+    // Use one common deadline, so that no key expires before the expiry index outgrows its memory.
     let now = node.wire().say("TIME").items()[0].text();
     let end = (now.parse::<usize>().unwrap() + keys / 10_000).to_string();
     for_each(node, 0..keys, |n| {
@@ -122,7 +122,7 @@ fn keys_whose_deadlines_are_not_in_memory_expire() {
 }
 
 #[test]
-fn a_short_command_that_would_take_too_much_is_refused_and_changes_nothing() {
+fn a_short_command_that_needs_too_much_memory_is_refused_without_effect() {
     let cluster = limited(1);
     let (node, count) = (&cluster.nodes[0], sizes().1 / 2);
     add_members(node, "ZADD", "{a}large", count);
@@ -149,7 +149,7 @@ fn a_short_command_that_would_take_too_much_is_refused_and_changes_nothing() {
         check_peak(node);
     }
     assert_eq!(wire.say("EXISTS {a}target {b}target"), Value::Int(0));
-    // What only passes over the rows, streams them, or needs little, is served.
+    // Commands that scan, stream their reply or need little memory still succeed.
     assert_eq!(wire.say("ZCOUNT {a}large 1 +inf").int() as usize, count - 1);
     assert_eq!(wire.say("ZRANGE {a}large 0 -1").items().len(), count);
     let stored = wire.say("SUNIONSTORE {b}target {a}small {c}other");
@@ -158,7 +158,7 @@ fn a_short_command_that_would_take_too_much_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn what_a_client_piles_up_is_refused_in_the_end() {
+fn queued_commands_and_subscriptions_are_refused_at_the_memory_limit() {
     let cluster = limited(1);
     let (node, text) = (&cluster.nodes[0], "v".repeat(10_000));
     let most = sizes().0 as usize * 200;
@@ -178,7 +178,7 @@ fn what_a_client_piles_up_is_refused_in_the_end() {
 }
 
 #[test]
-fn users_are_refused_in_the_end_and_can_still_be_locked_out() {
+fn at_the_memory_limit_acl_users_cannot_be_added_but_can_be_disabled() {
     let cluster = limited(2);
     let (mut wire, text) = (cluster.nodes[0].wire(), "k".repeat(50_000));
     let mut add = |n: u64| wire.call(&["ACL", "SETUSER", &n.to_string(), &format!("~{text}")]);
@@ -196,7 +196,7 @@ fn users_are_refused_in_the_end_and_can_still_be_locked_out() {
 }
 
 #[test]
-fn libraries_are_refused_in_the_end_also_from_many_clients_at_once() {
+fn concurrent_function_loads_are_refused_at_the_memory_limit() {
     let cluster = limited(2);
     let (node, text) = (&cluster.nodes[0], "c".repeat(200_000));
     let load = |name: &str| {
@@ -221,7 +221,7 @@ fn libraries_are_refused_in_the_end_also_from_many_clients_at_once() {
     eventually("there is room again", || !is_refused(&load("last")));
 }
 
-/// The sockets of these tests are more than a process may open by default.
+/// Raises the file descriptor limit, because these tests open thousands of sockets.
 fn allow_all_files() {
     let most = getrlimit(Resource::Nofile).maximum;
     let (current, maximum) = (most, most);
@@ -241,7 +241,7 @@ fn as_many_idle_clients_are_admitted_as_maxclients_shows() {
     assert_eq!(fill_with_clients(3_000), 3_000);
 }
 
-/// Checks that a small node serves exactly as many clients as it shows, and returns that number.
+/// Checks that a node with little memory admits exactly the `maxclients` that it reports, and returns that number.
 fn fill_with_clients(maxclients: usize) -> usize {
     allow_all_files();
     let cluster = Cluster::of(
@@ -337,7 +337,7 @@ fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
     check_peak(node);
     drop(crowd);
 
-    // Each alone is far from the output buffer limit.
+    // No single subscriber comes near its output buffer limit.
     let mut subscribers = connect().split_off(280);
     for (n, wire) in subscribers.iter_mut().enumerate() {
         let subscribe = format!("SUBSCRIBE {n}");
@@ -368,7 +368,7 @@ fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
     });
     cluster.nodes.iter().for_each(check_peak);
 
-    // So many at once are more than fits, although each is too small to count as large.
+    // These concurrent writes exceed the memory limit together, although each is below the threshold for large requests.
     thread::scope(|scope| {
         for n in 0..60 {
             let (mut wire, value) = (cluster.nodes[n % 3].wire(), &value);
@@ -380,7 +380,7 @@ fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
     });
     cluster.nodes.iter().for_each(check_peak);
 
-    // Each node is sent as much as it admits of its own clients by both of the others.
+    // All nodes coordinate large writes at once, so each also receives those of both peers.
     let elements = vec!["element"; sizes().0 as usize * 150];
     let push = |node: &Node| {
         let mut wire = node.wire();
@@ -408,14 +408,14 @@ mod long {
 
     #[test]
     #[ignore = "long: opens eleven thousand connections"]
-    fn maxclients_shows_what_maxmemory_has_room_for() {
+    fn maxclients_is_reduced_to_fit_maxmemory() {
         assert_eq!(fill_with_clients(12_000), 10_922);
     }
 
-    /// Nearly all values of each batch are replaced, so the few that stay must not keep their batches alive.
+    /// Most values are overwritten. The surviving ones must not pin the buffers of their replication batches in memory.
     #[test]
     #[ignore = "long: half a minute of CPU"]
-    fn replicas_keep_no_more_than_their_coordinator() {
+    fn replicas_stay_within_maxmemory_when_most_values_are_overwritten() {
         let cluster = limited(3);
         let value = "v".repeat(2_000);
         for_each(&cluster.nodes[0], 0..80_000, |n| {
@@ -427,10 +427,10 @@ mod long {
 
     #[test]
     #[ignore = "long: writes more than fits into memory"]
-    fn more_data_than_fits_is_written_and_read_within_the_limit() {
+    fn more_data_than_fits_in_memory_is_served_within_maxmemory() {
         let mut cluster = limited(1);
         let (node, keys) = (&mut cluster.nodes[0], sizes().1);
-        // A start reads every row.
+        // Startup reads every row, so its time limit grows with the key count.
         node.starts_within = TIMEOUT * (1 + keys as u32 / 2_000_000);
         for_each(node, 0..keys, |n| {
             let (key, value) = (format!("key:{n}"), value(n));

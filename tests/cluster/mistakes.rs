@@ -1,4 +1,4 @@
-//! A wrong flag, address or certificate gets one line with its cause and its cure, and changes nothing that is stored.
+//! A wrong flag, address or certificate produces a one-line error with the cause and the fix, and leaves stored data unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use super::certificates::Certificates;
 use super::damage::{files, tool};
 use super::process::{Node, free_ports, program};
 
-/// Each line of `cases` has flags, a cause and a cure.
+/// Checks the error message for each line of `cases`, which has the form `flags | cause | fix`.
 fn check(cases: &str, command: impl Fn() -> Command) {
     let mut wrong = Vec::new();
     for case in cases.lines() {
@@ -26,7 +26,7 @@ fn check(cases: &str, command: impl Fn() -> Command) {
 }
 
 #[test]
-fn a_node_that_is_started_wrongly_leaves_its_data_alone() {
+fn invalid_startup_flags_leave_the_data_directory_unchanged() {
     let (ours, theirs) = (Certificates::new(), Certificates::new());
     ours.authority.issue("old", -1).unwrap();
     let ((mut node, _), (other, _)) = (ours.node(&[]), theirs.node(&[]));
@@ -86,7 +86,7 @@ fn a_node_that_is_started_wrongly_leaves_its_data_alone() {
 }
 
 #[test]
-fn a_subcommand_says_what_to_type_instead() {
+fn subcommand_usage_errors_suggest_a_fix() {
     let (ours, theirs) = (Certificates::new(), Certificates::new());
     let ((node, tls), [free]) = (ours.node(&[]), free_ports());
     let (port, peer, admin, foreign) = (
@@ -126,7 +126,7 @@ fn a_subcommand_says_what_to_type_instead() {
 }
 
 #[test]
-fn a_node_that_cannot_join_gives_everyone_the_reason_of_its_log() {
+fn a_node_that_cannot_join_reports_the_logged_reason_to_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut first = Node::new(dir.path(), "first", &[]);
     first.serve();

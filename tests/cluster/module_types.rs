@@ -1,4 +1,4 @@
-//! JSON documents and Bloom filters on real nodes: large ones, and their ways out of a cluster and into another.
+//! JSON documents and Bloom filters: large values, backup, export and import.
 
 use std::fs;
 
@@ -37,7 +37,7 @@ fn contents(wire: &mut Wire) -> [Value; 5] {
     .map(|line| wire.say(line))
 }
 
-/// Runs `export` or `import` with a file beside the directory of `home`.
+/// Runs `export` or `import` on a file next to the data directory of node `home`.
 fn transfer(verb: &str, home: &Node, file: &str, port: u16) {
     let run = program()
         .current_dir(home.dir.parent().unwrap())
@@ -48,7 +48,7 @@ fn transfer(verb: &str, home: &Node, file: &str, port: u16) {
 }
 
 #[test]
-fn they_survive_a_kill_a_backup_an_export_and_an_import() {
+fn json_and_bloom_filters_survive_a_kill_a_restore_and_an_export_and_import() {
     let (mut old, new) = (Cluster::of(1, SMALL), Cluster::of(3, SMALL));
     let (source, target) = (&mut old.nodes[0], &new.nodes[0]);
     let log: Vec<_> = commands()
@@ -83,9 +83,9 @@ fn they_survive_a_kill_a_backup_an_export_and_an_import() {
     }
 }
 
-/// Indexes come from the ranks of rows here, and the second half runs in one draft.
+/// Long arrays are indexed by row rank. The second half of the commands runs in one transaction.
 #[test]
-fn a_long_array_behaves_like_a_vector() {
+fn random_edits_of_a_long_json_array_match_a_vec_model() {
     let cluster = Cluster::of(3, SMALL);
     let (mut wire, mut rng) = (cluster.nodes[1].wire(), Rng::new(1));
     let mut model: Vec<u64> = (0..400).collect();

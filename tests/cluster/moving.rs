@@ -1,4 +1,4 @@
-//! A rolling restart as clients see it that ask to be told (`CLIENT MAINT_NOTIFICATIONS`): nothing happens.
+//! Clients that enable `CLIENT MAINT_NOTIFICATIONS` see no errors during a rolling restart.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::process::Cluster;
 use super::wire::{Value, Wire};
 
-/// A client that goes where it is told to.
+/// A client that reconnects to the address in a `MOVING` notification.
 struct Guided {
     wire: Wire,
     moves: usize,
@@ -51,7 +51,7 @@ impl Guided {
 }
 
 #[test]
-fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
+fn clients_with_maintenance_notifications_see_no_errors_in_a_rolling_restart() {
     let mut cluster = Cluster::of(3, &[]);
     cluster.wait_until_whole();
     let ports = cluster.ports();
@@ -95,9 +95,9 @@ fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
     });
 }
 
-/// Whatever runs containers kills them after `shutdown-timeout`.
+/// The node must exit within `shutdown-timeout`, or a container runtime would kill it.
 #[test]
-fn a_node_has_ended_in_time_though_a_client_stays() {
+fn a_node_exits_within_shutdown_timeout_although_a_client_stays_connected() {
     let mut cluster = Cluster::of(2, &["--shutdown-timeout", "10"]);
     cluster.wait_until_whole();
     let stays = Guided::to(cluster.nodes[1].port);

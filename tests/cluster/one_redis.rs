@@ -1,4 +1,4 @@
-//! What a program sets or asks on the plain port of one node holds for the cluster.
+//! On the standalone port, `CONFIG SET`, `PUBLISH`, `MONITOR` and `CLIENT PAUSE` apply to the whole cluster.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use super::process::{Cluster, Node, SPREAD, eventually, signal};
 use super::users::ok;
 use super::wire::{Value, Wire, request};
 
-/// With these, a busy machine makes no node look silent.
+/// Long timeouts that prevent false failure detection on a busy machine.
 const PATIENT: [&str; 6] = [
     "--peer-timeout-ms",
     "20000",
@@ -41,7 +41,7 @@ fn set(node: &Node, name: &str, value: &str) {
     );
 }
 
-/// What a monitor is shown before `ECHO end`, without times.
+/// Reads `MONITOR` output up to `ECHO end`, and returns the commands without their prefixes.
 fn monitored(monitor: &mut Wire) -> Vec<String> {
     std::iter::repeat_with(|| monitor.read().unwrap().text())
         .take_while(|line| !line.ends_with(r#""ECHO" "end""#))
@@ -50,7 +50,7 @@ fn monitored(monitor: &mut Wire) -> Vec<String> {
 }
 
 #[test]
-fn a_setting_of_the_cluster_holds_on_all_nodes_when_it_is_answered() {
+fn a_cluster_wide_setting_applies_on_all_nodes_when_config_set_returns() {
     let mut cluster = patient_cluster(3);
     let (mut wire, mut listener) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     listener.say("SUBSCRIBE __keyevent@0__:set");
@@ -86,7 +86,7 @@ fn a_setting_of_the_cluster_holds_on_all_nodes_when_it_is_answered() {
 }
 
 #[test]
-fn every_setting_of_the_cluster_is_adopted_as_it_was_set() {
+fn every_cluster_wide_setting_propagates_with_its_value_unchanged() {
     let load = |text: &str| {
         let stdin = Some(text.to_owned());
         Sources {
@@ -116,7 +116,7 @@ fn every_setting_of_the_cluster_is_adopted_as_it_was_set() {
 }
 
 #[test]
-fn settings_outlast_a_full_stop_and_reach_nodes_that_were_away_or_are_new() {
+fn settings_survive_a_cluster_restart_and_reach_restarted_and_new_nodes() {
     let mut cluster = patient_cluster(2);
     cluster.nodes[1].kill();
     ok(
@@ -168,7 +168,7 @@ fn a_file_overrides_config_set_only_when_it_was_edited() {
 }
 
 #[test]
-fn publish_counts_the_receivers_of_all_nodes_and_waits_for_none() {
+fn publish_counts_subscribers_on_all_nodes_without_waiting_for_peers() {
     let mut cluster = patient_cluster(2);
     let (mut wire, mut listener) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
     for (line, expected) in [
@@ -179,7 +179,7 @@ fn publish_counts_the_receivers_of_all_nodes_and_waits_for_none() {
         ("UNSUBSCRIBE", [1, 1]),
         ("RESET", [0, 0]),
     ] {
-        // Its question follows the earlier messages, which a new subscription would get while they are on their way.
+        // This round trip to the peer flushes earlier messages, which a new subscription could otherwise receive.
         wire.say("PUBSUB NUMPAT");
         listener.say(line);
         for (command, count) in ["PUBLISH", "SPUBLISH"].into_iter().zip(expected) {
@@ -191,7 +191,7 @@ fn publish_counts_the_receivers_of_all_nodes_and_waits_for_none() {
             (0..5 * count).for_each(|_| drop(listener.read().unwrap()));
         }
     }
-    // More than one update holds.
+    // Subscribe to more channels than fit into one peer message.
     let names = (0..5_000).map(|n| n.to_string());
     listener.call(
         &["SUBSCRIBE".to_owned()]
@@ -228,7 +228,7 @@ fn a_monitor_sees_each_command_of_a_script_once_wherever_it_runs() {
         let (mut monitor, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         ok(&mut monitor, &["MONITOR"]);
         for n in 0..12 {
-            // An undeclared key has it evaluated again, and `DBSIZE` has it start over command by command.
+            // The undeclared key forces a re-evaluation, and `DBSIZE` forces the script to restart in command-by-command mode.
             let last = ["PING", "DBSIZE"][n % 2];
             let script =
                 "redis.call('INCR', KEYS[1]) redis.call('GET', ARGV[1]) redis.call(ARGV[2])";
@@ -272,7 +272,7 @@ fn a_monitor_sees_the_clients_of_all_nodes_except_on_the_cluster_port() {
 }
 
 #[test]
-fn a_pause_holds_the_clients_of_all_nodes() {
+fn client_pause_blocks_clients_on_all_nodes() {
     let cluster = patient_cluster(2);
     let [mut admin, mut writer, mut reader] = [0, 1, 1].map(|at| cluster.nodes[at].wire());
     ok(&mut admin, &["CLIENT PAUSE 600000 WRITE"]);

@@ -1,5 +1,4 @@
-//! Transactions, scripts and commands are one step, whatever keys and databases they use: under
-//! contention of several threads, and when a node is killed.
+//! Transactions, scripts and commands are atomic across keys and databases, under contention and when a node is killed.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -49,14 +48,14 @@ fn two_accounts(rng: &mut Rng) -> [String; 2] {
     [first, (first + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS].map(|n| format!("account:{n}"))
 }
 
-/// A single node, a cluster with one coordinator, and one with three.
+/// Starts a single node, a cluster with one coordinator, and a cluster with three coordinators, in turn.
 fn clusters() -> impl Iterator<Item = Cluster> {
     [(1, &[][..]), (3, &[]), (3, &super::process::SPREAD)]
         .into_iter()
         .map(|(nodes, flags)| Cluster::of(nodes, flags))
 }
 
-/// Has several clients play `round` at once, again and again.
+/// Runs `round` repeatedly on several concurrent clients.
 fn contend(cluster: &Cluster, round: impl Fn(&mut Wire, &mut Rng) + Sync) {
     let (start, round) = (&Barrier::new(CLIENTS as usize), &round);
     scope(|threads| {
@@ -91,7 +90,6 @@ fn transfers_between_accounts_never_change_their_sum() {
     }
 }
 
-/// Each script locks its regions in another order, so they have to start over rather than wait for each other.
 #[test]
 fn commands_without_keys_leave_a_transaction_atomic() {
     const BETWEEN: [&str; 9] = [
@@ -121,7 +119,7 @@ fn commands_without_keys_leave_a_transaction_atomic() {
 }
 
 #[test]
-fn a_transaction_uses_the_scripts_and_rights_that_it_has_changed() {
+fn script_cache_and_acl_changes_apply_to_the_rest_of_their_transaction() {
     let cluster = Cluster::of(1, &[]);
     let wire = &mut cluster.nodes[0].wire();
     let call = &format!("EVALSHA {} 0", redynamo::base::sha1::sha1_hex(b"return(7)"));
@@ -167,7 +165,7 @@ fn scripts_with_undeclared_keys_in_two_databases_are_isolated_and_run_once() {
 }
 
 #[test]
-fn what_commands_move_is_always_in_exactly_one_place() {
+fn lmove_smove_rename_and_move_never_lose_or_duplicate_data() {
     for cluster in clusters() {
         let fill = [
             "RPUSH todo 1 2 3 4 5",
@@ -222,9 +220,9 @@ fn a_watched_key_of_another_database_stops_the_transaction() {
     }
 }
 
-/// The command reserves both keys, and is evaluated again whenever a neighbour has taken the dots that it counted on.
+/// `RENAME` reserves both keys, and is re-evaluated whenever a concurrent write uses the version numbers (dots) that it expected.
 #[test]
-fn a_large_rename_appears_at_once_while_its_regions_take_other_writes() {
+fn a_large_rename_is_atomic_under_concurrent_writes_to_its_partitions() {
     const MEMBERS: i64 = 9_000;
     let mut cluster = Cluster::of(1, &[]);
     let node = &mut cluster.nodes[0];
@@ -307,8 +305,8 @@ fn a_kill_leaves_every_transaction_whole_or_absent() {
     }
 }
 
-/// Random commands run one by one in one database, and as long transactions in another, over collections that are large
-/// enough for pages, ranks and range tombstones.
+/// Runs the same random commands individually in one database and as transactions in another. The collections are large enough to
+/// exercise paging, ranks and range tombstones.
 #[test]
 fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
     const TEMPLATES: &[&str] = &[
@@ -380,7 +378,7 @@ fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
             };
             compare(&(0..length).map(draw).collect::<Vec<_>>());
         }
-        // Replies of this length are read while they are sent, here after the transaction has deleted their key.
+        // Replies this long are streamed, here after the transaction has deleted the key.
         let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n}")).collect();
         compare(&[format!("ZADD long {}", members.join(" "))]);
         let reads = [
@@ -396,7 +394,7 @@ fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
 }
 
 #[test]
-fn a_client_that_waits_for_an_undeclared_key_sees_only_what_the_script_leaves() {
+fn a_client_blocked_on_an_undeclared_key_sees_only_the_scripts_final_state() {
     for cluster in clusters() {
         let (mut waiter, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         waiter.say("SELECT 2");
@@ -419,7 +417,7 @@ fn a_client_that_waits_for_an_undeclared_key_sees_only_what_the_script_leaves() 
 }
 
 #[test]
-fn commands_in_a_step_see_subscribers_and_settings_as_others_do() {
+fn commands_in_scripts_and_transactions_see_subscribers_and_settings() {
     let cluster = Cluster::of(1, &[]);
     let (mut subscriber, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     subscriber.say("PSUBSCRIBE news.*");
@@ -431,7 +429,7 @@ fn commands_in_a_step_see_subscribers_and_settings_as_others_do() {
 }
 
 #[test]
-fn an_endless_script_holds_only_the_regions_that_it_has_used() {
+fn an_endless_script_blocks_only_the_partitions_that_it_has_accessed() {
     let cluster = Cluster::of(1, &["--busy-reply-threshold", "100"]);
     let (mut caught, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     let script = "redis.call('GET', 'a') redis.call('GET', 'b') while true do end";

@@ -12,7 +12,7 @@ use super::wire::{Value, Wire, request};
 
 const LOOK: Duration = Duration::from_millis(50);
 
-/// The program, told to ask the node on `port`.
+/// Returns a `redynamo` command directed at the node on `port`.
 fn redynamo(port: u16, words: &[&str]) -> Command {
     let mut command = program();
     command.args(words).args(["--port", &port.to_string()]);
@@ -36,7 +36,7 @@ fn staged(wire: &mut Wire) -> Vec<String> {
         .collect()
 }
 
-/// Waits until no node knows of a change that is staged or on its way.
+/// Waits until no node reports a staged or running layout change.
 fn wait_until_calm(cluster: &Cluster) {
     let began = Instant::now();
     for node in &cluster.nodes {
@@ -50,14 +50,14 @@ fn wait_until_calm(cluster: &Cluster) {
     }
 }
 
-/// Stands between a client and a node, and holds back the first request in which there is a certain word.
+/// A TCP proxy that holds back the first request containing a given string.
 struct Turnstile {
     port: u16,
-    /// Something is held back.
+    /// Signals that the proxy is holding the request.
     held: Receiver<()>,
-    /// It may go on.
+    /// Releases the held request.
     go: Sender<()>,
-    /// It has.
+    /// Signals that the held request was forwarded.
     gone: Receiver<()>,
 }
 
@@ -97,7 +97,7 @@ impl Turnstile {
     }
 }
 
-/// Has two nodes be told of a change each before either can hear of the other's: one by the command line, one by a client.
+/// Submits concurrent layout changes to two nodes, one through the CLI and one directly. Returns the CLI's output.
 fn collide(cluster: &Cluster, round: u32) -> Output {
     let [first, second, _] = &cluster.nodes[..] else {
         panic!("three nodes")
@@ -131,7 +131,7 @@ fn collide(cluster: &Cluster, round: u32) -> Output {
 }
 
 #[test]
-fn of_two_changes_at_once_the_one_that_lost_is_told_so_and_stays_staged() {
+fn the_loser_of_two_concurrent_layout_changes_is_reported_and_stays_staged() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
     let mut wire = cluster.nodes[1].wire();
     wire.say("SET k v");
@@ -160,7 +160,7 @@ fn of_two_changes_at_once_the_one_that_lost_is_told_so_and_stays_staged() {
     assert_eq!(staged(&mut wire), Vec::<String>::new());
 }
 
-/// What the command line came to, asked of the first node.
+/// The exit code and output of a subcommand run against the first node.
 struct Told {
     code: Option<i32>,
     said: String,
@@ -178,7 +178,7 @@ impl Told {
         }
     }
 
-    /// It did what it was told, and said this among others.
+    /// Asserts that a subcommand succeeds and prints `wanted`.
     fn did(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let told = Told::of(cluster, line);
         let well = told.code == Some(0) && told.said.contains(wanted);
@@ -190,7 +190,7 @@ impl Told {
         told
     }
 
-    /// It did not, and said why.
+    /// Asserts that a subcommand fails and prints `why` to stderr.
     fn refused(cluster: &Cluster, line: &str, why: &str) {
         let told = Told::of(cluster, line);
         let well = told.code == Some(1) && told.complained.contains(why);
@@ -207,7 +207,7 @@ impl Told {
             .unwrap_or_else(|error| panic!("{line}: {error} in {}", told.said))
     }
 
-    /// Runs [`Told::did`] as soon as a killed node is taken for dead.
+    /// Waits until the killed node is detected as down, then asserts that the subcommand succeeds.
     fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let began = Instant::now();
         while Told::of(cluster, &line.replace(" --yes", ""))
@@ -246,7 +246,7 @@ fn owned(cluster: &Cluster, node: &str) -> i64 {
 const IN_FORCE: &str = "is in force, and none is on its way";
 
 #[test]
-fn the_command_line_leads_a_cluster_through_its_life() {
+fn subcommands_inspect_a_cluster_and_change_its_membership() {
     let mut cluster = Cluster::of(3, &["--partitions", "16"]);
     cluster.nodes[0].wire().say("SET k v");
     Told::did(&cluster, "status", "3 of 3 nodes answer");
@@ -342,7 +342,7 @@ fn the_command_line_leads_a_cluster_through_its_life() {
 }
 
 #[test]
-fn a_change_that_is_asked_for_during_another_one_comes_next() {
+fn a_layout_change_requested_during_another_runs_afterwards() {
     let cluster = Cluster::of(3, &[]);
     let first = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
     for round in 1.. {
@@ -350,8 +350,7 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
         let mut fourth = Node::new(parent.path(), "node-4", &["--join", &first]);
         fourth.serve();
         if round == 1 {
-            // Asked at once, before the others know the new node, `transfers` must not say that
-            // nothing happens.
+            // `transfers` must wait for the join even if the other nodes do not know the new node yet.
             Told::did(&cluster, "transfers", IN_FORCE);
             assert!(owned(&cluster, "node-4") > 0);
         }
@@ -372,7 +371,7 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
 }
 
 #[test]
-fn who_asks_a_node_without_its_password_is_told_where_to_put_it() {
+fn subcommands_explain_how_to_supply_a_required_password() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "locked", &["--requirepass", "secret"]);
     node.serve();
@@ -398,7 +397,7 @@ fn who_asks_a_node_without_its_password_is_told_where_to_put_it() {
                 "{subcommand}: {code:?}\n{said}{complained}"
             );
         }
-        // What it says to do helps.
+        // Both fixes that the error message suggests must work.
         for (words, variable) in [
             (&["--requirepass", "secret"][..], None),
             (&[], Some("secret")),
@@ -413,14 +412,14 @@ fn who_asks_a_node_without_its_password_is_told_where_to_put_it() {
 }
 
 #[test]
-fn top_ends_where_there_is_no_terminal_and_names_what_prints_the_same_once() {
+fn top_without_a_terminal_fails_and_suggests_the_status_subcommand() {
     let cluster = Cluster::of(1, &[]);
     let mut top = redynamo(cluster.nodes[0].port, &["top"]).spawn().unwrap();
     let began = Instant::now();
     while top.try_wait().unwrap().is_none() && began.elapsed() < TIMEOUT {
         sleep(LOOK);
     }
-    // One that goes on has no exit code.
+    // If `top` is still running, killing it fails the exit code check below.
     let _ = top.kill();
     let output = top.wait_with_output().unwrap();
     assert_eq!(

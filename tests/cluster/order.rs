@@ -1,4 +1,4 @@
-//! Replies come in the order of requests, and commands of one connection take effect in it, wherever keys live.
+//! A connection's commands execute and reply in request order, whichever nodes own their keys.
 
 use std::io::{ErrorKind, Write};
 use std::thread;
@@ -26,7 +26,7 @@ fn replies_to_a_deep_pipeline_come_in_order_with_any_coordinator() {
                 .iter()
                 .all(|reply| *reply == Value::from("OK"))
         );
-        // Answered at once, at another node, by all nodes, by the connection itself: in one pipeline.
+        // Mix local, forwarded, multi-key and invalid commands in one pipeline.
         let mixed: Vec<_> = (0..DEPTH)
             .map(|n| match n % 7 {
                 0 => request(&["ECHO", &n.to_string()]),
@@ -51,8 +51,7 @@ fn replies_to_a_deep_pipeline_come_in_order_with_any_coordinator() {
     }
 }
 
-/// One coordinator is stopped, and nobody gives it up: what it is asked waits, and with it all replies. What the same pipeline
-/// asks of others is done meanwhile.
+/// A suspended coordinator delays all later replies of a pipeline, but commands for other coordinators still execute.
 #[test]
 fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
     let patient = [
@@ -105,9 +104,9 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
     );
 }
 
-/// A reply that is read while it is written, from another node or as part of a transaction, stands where it belongs.
+/// Streamed replies keep their position in a pipeline, even when forwarded or inside a transaction.
 #[test]
-fn replies_longer_than_the_buffer_stand_in_their_place() {
+fn streamed_replies_keep_their_position_in_a_pipeline() {
     const MEMBERS: usize = 30_000;
     let cluster = Cluster::of(2, &[]);
     let names: Vec<String> = (0..MEMBERS)
@@ -154,7 +153,7 @@ fn replies_longer_than_the_buffer_stand_in_their_place() {
     }
 }
 
-/// What one connection does to a few keys that are its own has to look as if there were no cluster.
+/// A connection that uses private keys must see the same replies as on a single server.
 #[test]
 fn commands_of_one_connection_to_one_key_never_overtake_each_other() {
     let cluster = Cluster::of(3, &[]);
@@ -170,7 +169,7 @@ fn commands_of_one_connection_to_one_key_never_overtake_each_other() {
 struct Model(Vec<Option<String>>);
 
 impl Model {
-    /// A random command and the reply that is due.
+    /// Returns a random command and its expected reply.
     fn step(&mut self, owner: u64, rng: &mut Rng) -> (Vec<u8>, Value) {
         let at = rng.below(self.0.len() as u64) as usize;
         let other = rng.below(self.0.len() as u64) as usize;
@@ -240,7 +239,7 @@ fn follow_a_model(port: u16, owner: u64) {
 }
 
 #[test]
-fn increments_of_one_connection_answer_one_after_the_other() {
+fn pipelined_increments_return_consecutive_numbers() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[2].wire();
     let increments = vec![request(&["INCR", "n"]); DEPTH];
@@ -249,7 +248,7 @@ fn increments_of_one_connection_answer_one_after_the_other() {
 }
 
 #[test]
-fn increments_of_many_connections_answer_every_number_once() {
+fn concurrent_increments_return_each_number_exactly_once() {
     let cluster = Cluster::of(3, &[]);
     let ports = cluster.ports();
     let mut answers: Vec<i64> = thread::scope(|scope| {
@@ -270,7 +269,7 @@ fn increments_of_many_connections_answer_every_number_once() {
 }
 
 #[test]
-fn a_client_that_wants_no_replies_gets_none_and_everything_is_done() {
+fn client_reply_off_suppresses_replies_but_commands_still_run() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     let mut requests = vec![request(&["CLIENT", "REPLY", "OFF"])];
@@ -299,13 +298,13 @@ fn a_client_that_wants_no_replies_gets_none_and_everything_is_done() {
 }
 
 #[test]
-fn big_values_pass_through_any_node_in_pieces() {
+fn a_large_value_sent_in_chunks_round_trips_through_any_node() {
     let cluster = Cluster::of(3, &[]);
     let mut rng = Rng::new(1);
     let big: Vec<u8> = (0..(50 << 20) / 8)
         .flat_map(|_| rng.next_u64().to_le_bytes())
         .collect();
-    // Over each node, so that at least two of them forward.
+    // Write through every node, so that at least two writes are forwarded.
     for (at, node) in cluster.nodes.iter().enumerate() {
         let wire = &mut node.wire();
         let set = request(&[b"SET".as_slice(), b"big", &big]);

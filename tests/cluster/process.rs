@@ -1,4 +1,4 @@
-//! Nodes as child processes that end with the test, however it ends, and clusters of them.
+//! Runs nodes and clusters as child processes, which are killed when the test ends or panics.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,13 +19,13 @@ pub use super::program::program;
 use super::program::{with_test_settings, without_settings};
 use super::wire::{Value, Wire};
 
-/// More than any step takes on a busy machine.
+/// Long enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flags with which every node of a small cluster coordinates some keys.
 pub const SPREAD: [&str; 2] = ["--spread-coordinators", "yes"];
 
-/// Held by tests that keep the whole machine busy, so that their figures are their own.
+/// Serializes CPU-heavy tests, so that they do not distort each other's measurements.
 pub static ALONE: Mutex<()> = Mutex::new(());
 
 /// A node's directory, ports and arguments, and its process while it runs.
@@ -37,22 +37,22 @@ pub struct Node {
     pub admin_port: u16,
     /// A configuration file, which all other settings here override.
     pub config_file: Option<PathBuf>,
-    /// Directives besides those of its place.
+    /// Extra command-line arguments.
     pub words: Vec<String>,
-    /// Variables besides those of the test's own environment.
+    /// Extra environment variables.
     pub variables: Vec<(String, String)>,
-    /// How many files it may open; none for as many as this test may.
+    /// The file descriptor limit, or `None` to inherit it.
     pub most_files: Option<u32>,
-    /// Another build of the program, which it runs.
+    /// A binary to run instead of the one under test.
     pub build: Option<PathBuf>,
-    /// How long a start may take.
+    /// The startup timeout.
     pub starts_within: Duration,
     log: PathBuf,
     child: Option<Child>,
 }
 
 impl Node {
-    /// A node that is not running yet, below `parent`.
+    /// Configures a node with a data directory under `parent`, without starting it.
     pub fn new(parent: &Path, name: &str, words: &[&str]) -> Node {
         let [port, peer_port, admin_port] = free_ports();
         Node {
@@ -72,7 +72,7 @@ impl Node {
         }
     }
 
-    /// Starts the process; whether it serves is not waited for.
+    /// Starts the process without waiting for it to serve clients.
     pub fn start(&mut self) -> &mut Node {
         assert!(self.child.is_none(), "{} runs", self.name);
         let log = File::options()
@@ -111,7 +111,7 @@ impl Node {
         self
     }
 
-    /// Starts it and waits until it answers.
+    /// Starts the node and waits until it replies to `PING`.
     pub fn serve(&mut self) -> &mut Node {
         self.start().wait_until_it_answers();
         self
@@ -140,20 +140,20 @@ impl Node {
         }
     }
 
-    /// Gives it other ports; it must not run.
+    /// Assigns new ports to a stopped node.
     pub fn move_elsewhere(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
         [self.port, self.peer_port, self.admin_port] = free_ports();
     }
 
-    /// Its exit status, if it has ended by itself.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child
             .as_mut()
             .and_then(|child| child.try_wait().unwrap())
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().unwrap();
@@ -161,7 +161,7 @@ impl Node {
         }
     }
 
-    /// SIGTERM; waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         signal(self.pid(), "TERM");
         self.wait_for_the_end()
@@ -210,7 +210,7 @@ impl Node {
         Wire::to(self.port)
     }
 
-    /// All that its admin port answers, from the first line on.
+    /// Returns the full HTTP response for `path` on the admin port.
     pub fn page(&self, path: &str) -> String {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.admin_port)).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -220,7 +220,7 @@ impl Node {
         answer
     }
 
-    /// A figure as Prometheus reads it, by its name and labels.
+    /// Returns the value of a Prometheus metric. `name` includes any labels.
     pub fn figure(&self, name: &str) -> u64 {
         let page = self.page("/metrics");
         let found = page
@@ -229,7 +229,6 @@ impl Node {
         found.unwrap_or_else(|| panic!("no {name} in {page}"))
     }
 
-    /// Memory that is in use by the process, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         let line = status
@@ -257,7 +256,7 @@ impl Drop for Node {
     }
 }
 
-/// The program, which may open so many files.
+/// Returns a command that runs the binary with a file descriptor limit of `most`.
 fn program_with_files(most: u32) -> Command {
     let program = program();
     let mut command = with_test_settings(Command::new("sh"));
@@ -267,7 +266,7 @@ fn program_with_files(most: u32) -> Command {
     command
 }
 
-/// Whether a node says that it is not there yet.
+/// Returns whether a reply is a `LOADING` error.
 pub fn is_starting(answer: &Value) -> bool {
     matches!(answer, Value::Error(text) if text.starts_with("LOADING "))
 }
@@ -290,13 +289,13 @@ pub fn signal(pid: u32, name: &str) {
             .unwrap()
             .success()
     );
-    // One thread takes the signal and stops the others. Until it gets a processor, they go on serving.
+    // SIGSTOP is asynchronous: other threads keep running until the receiving thread is scheduled.
     if name == "STOP" {
         eventually("all its threads stand still", || !has_running_thread(pid));
     }
 }
 
-/// False where the system has no `/proc`.
+/// Returns whether any thread of the process is not stopped. Always false without `/proc`.
 fn has_running_thread(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     threads.into_iter().flatten().flatten().any(|thread| {
@@ -305,7 +304,6 @@ fn has_running_thread(pid: u32) -> bool {
     })
 }
 
-/// Nodes that know each other.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     _dir: TempDir,

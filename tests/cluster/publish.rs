@@ -1,4 +1,4 @@
-//! Messages between connections of several nodes.
+//! Pub/sub across nodes.
 
 use std::time::Instant;
 
@@ -48,9 +48,9 @@ fn a_message_reaches_the_subscribers_of_every_node_once_and_in_its_publishers_or
     }
 }
 
-/// Shard channels belong to no node here: subscribers of any hear whatever any node is told, in both modes.
+/// Shard channels are not tied to a node: subscribers on any node receive all messages, in standalone and cluster mode.
 #[test]
-fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_nobody_else() {
+fn spublish_reaches_only_shard_subscribers_exactly_once_on_every_node() {
     let cluster = cluster_of(3);
     let ports = [cluster.ports(), modes(&cluster)].concat();
     let mut all = listeners(ports.clone(), "SSUBSCRIBE news");
@@ -94,7 +94,7 @@ fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_n
 }
 
 #[test]
-fn who_listens_anywhere_is_counted_everywhere_in_standalone_mode() {
+fn pubsub_counts_subscribers_of_all_nodes_in_standalone_mode() {
     let cluster = Cluster::of(3, &[]);
     let _listeners = (
         listeners(cluster.ports(), "SUBSCRIBE a"),
@@ -114,7 +114,7 @@ fn who_listens_anywhere_is_counted_everywhere_in_standalone_mode() {
 }
 
 #[test]
-fn a_change_is_told_of_by_its_coordinator_to_subscribers_of_every_node() {
+fn keyspace_notifications_reach_subscribers_on_every_node() {
     let cluster = Cluster::of(3, &["--notify-keyspace-events", "Eg$x"]);
     let mut all = listeners(cluster.ports(), "PSUBSCRIBE __keyevent@0__:*");
     let mut writer = cluster.nodes[0].wire();
@@ -139,7 +139,7 @@ fn a_change_is_told_of_by_its_coordinator_to_subscribers_of_every_node() {
 }
 
 #[test]
-fn a_subscriber_that_does_not_read_is_disconnected_at_its_limit_and_the_others_are_served() {
+fn a_slow_subscriber_is_disconnected_without_affecting_other_subscribers() {
     let cluster = Cluster::of(2, &["--client-output-buffer-limit", "pubsub 2mb 0 0"]);
     let mut lazy = cluster.nodes[1].wire();
     lazy.say("SUBSCRIBE news");

@@ -1,4 +1,4 @@
-//! redis-rs against real nodes: one by itself, each of three by `redynamo local`, and all of them in cluster mode.
+//! Tests redis-rs against a single node, and against three nodes in standalone and cluster mode.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader};
@@ -13,22 +13,22 @@ use redis::{
 };
 use tempfile::TempDir;
 
-/// More than any step takes on a busy machine.
+/// Long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a node is called that joins the others.
+/// The name of the node that joins during a test.
 const JOINED: &str = "joined";
 
-/// The first and last of some slots, and the node that answers for them: its host, port and id.
+/// A `CLUSTER SLOTS` entry: first slot, last slot, and the node's host, port, id and metadata.
 type Run = (u16, u16, (String, u16, String, redis::Value));
 
 /// Nodes that end with the test: they stop when their standard input closes.
 struct Nodes {
     process: Child,
-    /// Dropped first.
+    /// The nodes exit when this pipe closes.
     _lifeline: Option<ChildStdin>,
     ports: Vec<u16>,
-    /// Ports of cluster mode; none of a node by itself.
+    /// The cluster-mode ports. Empty for a single node.
     modes: Vec<u16>,
     _dir: TempDir,
 }
@@ -44,7 +44,7 @@ impl Nodes {
         Nodes::start(3, |command| command)
     }
 
-    /// Addresses that a cluster client begins with.
+    /// Returns the seed URLs for a cluster client.
     fn cluster(&self) -> Vec<String> {
         self.modes
             .iter()
@@ -52,7 +52,7 @@ impl Nodes {
             .collect()
     }
 
-    /// Ends a node as if its machine had gone.
+    /// Kills a node with SIGKILL.
     fn kill(&self, node: usize) {
         let mut connection = connect(self.ports[node], ProtocolVersion::RESP2);
         let info: redis::InfoDict = redis::cmd("INFO")
@@ -69,7 +69,7 @@ impl Nodes {
         );
     }
 
-    /// One node more, which owns its part when this returns.
+    /// Adds a node, and waits until it owns its partitions.
     fn join(&self) -> Nodes {
         let peer = format!("127.0.0.1:{}", self.ports[0] + 10_000);
         let mode = free_ports(1).to_string();
@@ -86,7 +86,7 @@ impl Nodes {
         joined.unwrap()
     }
 
-    /// Tells a node what to do with the one that has joined, such as to leave, and waits until it is done.
+    /// Runs a membership command, such as `DYNAMO.LEAVE`, for the added node, and waits for the new layout.
     fn tell(&self, order: &str) {
         let mut connection = connect(self.ports[0], ProtocolVersion::RESP2);
         self.change_layout(|| redis::cmd(order).arg(JOINED).exec(&mut connection).unwrap());
@@ -103,7 +103,7 @@ impl Nodes {
         }
     }
 
-    /// The version of the layout that is in force, and whether nothing is about to change it.
+    /// Returns the current layout version, and whether no layout change is in progress.
     fn layout(&self) -> (i64, bool) {
         let mut connection = connect(self.ports[0], ProtocolVersion::RESP3);
         let layout: HashMap<String, redis::Value> =
@@ -114,7 +114,7 @@ impl Nodes {
         )
     }
 
-    /// Which slots belong to which node, once all of them have some.
+    /// Waits until every node has slots, and returns the slot map.
     fn slots(&self, connection: &mut Connection) -> Vec<Run> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -189,7 +189,7 @@ impl Nodes {
         nodes
     }
 
-    /// Waits until every node knows that all of them are there.
+    /// Waits until every node can write to all others.
     fn await_each_other(&self) {
         let deadline = Instant::now() + TIMEOUT;
         let all = i64::try_from(self.ports.len()).unwrap();
@@ -217,7 +217,7 @@ impl Nodes {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        // `local` stops its nodes when it is told to; a node by itself likewise.
+        // SIGTERM makes `redynamo local` stop its child nodes too.
         let told = Command::new("kill")
             .args(["-TERM", &self.process.id().to_string()])
             .status();
@@ -228,7 +228,7 @@ impl Drop for Nodes {
     }
 }
 
-/// Whether a write that all nodes must have is done; nothing where a password is wanted first.
+/// Returns whether a write with W = `all` succeeds, or `None` if the node requires a password.
 fn written_by_all(port: u16, all: i64) -> Option<bool> {
     let mut connection = connect(port, ProtocolVersion::RESP2);
     let done: RedisResult<()> = redis::cmd("DYNAMO.WITH")
@@ -257,8 +257,7 @@ fn client(port: u16, protocol: ProtocolVersion, user: &str) -> Client {
     Client::open(format!("redis://{user}127.0.0.1:{port}/{version}")).unwrap()
 }
 
-/// The first of `count` ports in a row that are free, for clients and for nodes; nobody else of this program gets them. They
-/// lie below those that the system takes for outgoing connections.
+/// Reserves `count` consecutive client ports and their peer ports, below the ephemeral range. Returns the first.
 fn free_ports(count: u16) -> u16 {
     static NEXT: Mutex<u16> = Mutex::new(0);
     let mut next = NEXT.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -277,7 +276,7 @@ fn free_ports(count: u16) -> u16 {
     }
 }
 
-/// What each connection is to do, from an empty store.
+/// Flushes the database, then checks a range of common commands.
 fn battery(connection: &mut Connection) -> RedisResult<()> {
     let _: () = redis::cmd("FLUSHALL").query(connection)?;
     let _: () = connection.set("key", "value")?;
@@ -346,7 +345,7 @@ fn one_node_serves_redis_rs() {
 }
 
 #[test]
-fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
+fn redis_rs_sees_the_same_data_through_each_of_three_nodes() {
     let nodes = Nodes::three();
     let mut connections = nodes.connections();
     connections
@@ -368,7 +367,7 @@ fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
 }
 
 #[test]
-fn a_password_is_needed_refused_and_accepted() {
+fn redis_rs_connects_only_with_the_correct_password() {
     let nodes = Nodes::one(&["--requirepass", "correct"]);
     for protocol in [ProtocolVersion::RESP2, ProtocolVersion::RESP3] {
         assert!(
@@ -407,7 +406,7 @@ async fn many_tasks_share_one_connection() {
     );
 }
 
-/// What a client saw while it wrote.
+/// The results and latencies of a client's writes.
 #[derive(Debug, Default)]
 struct Seen {
     keys: Vec<String>,
@@ -419,7 +418,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Nothing yet. Of its keys every third belongs to each of three nodes.
+    /// Creates an empty record whose keys alternate between the three nodes.
     fn nothing(nodes: &Nodes) -> Seen {
         let mut connection = connect(nodes.modes[0], ProtocolVersion::RESP2);
         let slots = nodes.slots(&mut connection);
@@ -457,7 +456,7 @@ impl Seen {
         match result {
             Ok(()) => drop(self.written.insert(self.key(n), n)),
             Err(error) => {
-                // It may have been done or not: the key says nothing any more.
+                // The write may have been applied, so stop checking this key.
                 self.written.remove(&self.key(n));
                 self.errors.push(error.to_string());
             }
@@ -486,22 +485,21 @@ impl Seen {
     }
 }
 
-/// How many keys a client writes, in turn.
+/// The number of keys that a client writes round-robin.
 const KEYS: usize = 99;
 
-/// How long clients write before and after a node's end.
+/// How long clients write before and after a node is killed.
 const BEFORE: Duration = Duration::from_millis(700);
 const AFTER: Duration = Duration::from_secs(4);
-/// The pause between two writes. A client that writes without a pause runs into a dead node many
-/// times before another node can tell it.
+/// The pause between writes. Without it, a client would hit the dead node many times before it is redirected.
 const PACE: Duration = Duration::from_millis(25);
-/// The library does not ask for the slots when a node refuses its connections, but only when another node tells it to: until
-/// then each write for the dead one fails. That so many come in a row, of which every third is for it, is no accident.
+/// The number of errors allowed after a kill. The synchronous redis-rs client refreshes its slot map only on a redirect, so
+/// writes to the dead node fail until then.
 const UNTOLD: usize = 6;
 
-/// One that came a moment too late would own nothing for a second, and the death of another be felt by clients.
+/// A node that missed the first layout would briefly own nothing, so clients would notice another node's failure.
 #[test]
-fn nodes_that_start_together_own_their_parts_at_once() {
+fn nodes_that_start_together_own_partitions_immediately() {
     let nodes = Nodes::three();
     let mut connection = connect(nodes.ports[0], ProtocolVersion::RESP3);
     for key in (0..30).map(|n| format!("key:{n}")) {
@@ -523,7 +521,7 @@ fn nodes_that_start_together_own_their_parts_at_once() {
 }
 
 #[test]
-fn a_cluster_client_goes_on_when_a_node_dies() {
+fn a_cluster_client_recovers_when_a_node_dies() {
     let nodes = Nodes::three();
     let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
         .unwrap()
@@ -551,7 +549,7 @@ fn a_cluster_client_goes_on_when_a_node_dies() {
 }
 
 #[test]
-fn a_cluster_client_goes_on_while_a_node_joins_is_drained_and_leaves() {
+fn a_cluster_client_sees_no_errors_while_a_node_joins_drains_and_leaves() {
     let nodes = Nodes::three();
     let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
         .unwrap()
@@ -580,7 +578,7 @@ fn a_cluster_client_goes_on_while_a_node_joins_is_drained_and_leaves() {
 }
 
 #[tokio::test]
-async fn an_asynchronous_cluster_client_goes_on_when_a_node_dies() {
+async fn an_async_cluster_client_sees_no_errors_when_a_node_dies() {
     let nodes = Nodes::three();
     let client = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap();
     let mut connection = client.get_async_connection().await.unwrap();

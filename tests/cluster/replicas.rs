@@ -1,4 +1,4 @@
-//! Databases that keep more or fewer copies than the others.
+//! Per-database replication factors.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -28,7 +28,7 @@ fn fill(cluster: &Cluster, db: u8) {
     );
 }
 
-/// How many keys of a database a node finds, once it can say so of all.
+/// Counts the keys of a database through node `at`, retrying until no read fails.
 fn found(cluster: &Cluster, at: usize, db: u8) -> usize {
     let gets: Vec<_> = (0..KEYS)
         .map(|key| request(&["GET", &format!("key:{key}")]))
@@ -47,7 +47,7 @@ fn found(cluster: &Cluster, at: usize, db: u8) -> usize {
     }
 }
 
-/// How many nodes own a key, and how many of them have it; nobody else may be asked for it.
+/// Returns the number of a key's owners, and how many of them store it.
 fn copies(cluster: &Cluster, db: u8, key: usize) -> (usize, usize) {
     let place = wire(cluster, 0, db).say(&format!("DYNAMO.WHERE key:{key}"));
     let owners = place
@@ -76,7 +76,7 @@ fn wait_until_nothing_changes(cluster: &Cluster) {
     }
 }
 
-/// How many regions all nodes together have handed to their owners and forgotten.
+/// Returns the number of regions that former owners have transferred and deleted, summed over all nodes.
 fn given_back(cluster: &Cluster) -> usize {
     let count = |text: String| {
         text.lines()
@@ -90,7 +90,7 @@ fn given_back(cluster: &Cluster) -> usize {
         .sum()
 }
 
-/// How many partitions the keys lie in.
+/// Returns the number of partitions that contain test keys.
 fn partitions_in_use(cluster: &Cluster) -> usize {
     let place = |key| {
         wire(cluster, 0, 0)
@@ -102,7 +102,7 @@ fn partitions_in_use(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
+fn each_database_can_have_its_own_replication_factor() {
     let mut cluster = Cluster::of(5, &[]);
     [0, 5, 7].into_iter().for_each(|db| fill(&cluster, db));
     assert!(
@@ -157,7 +157,7 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
             .contains("\r\ndatabase_replicas:5=1,7=5\r\n")
     );
 
-    // Former owners keep what they had until the one that is left has it all, and longer if it dies before.
+    // Wait for former owners to delete their copies. They would keep them if the remaining owner died first.
     let began = Instant::now();
     while given_back(&cluster) < before + 2 * partitions_in_use(&cluster) {
         assert!(
@@ -169,7 +169,7 @@ fn a_database_keeps_one_copy_another_all_and_the_rest_go_on_as_they_did() {
         sleep(Duration::from_millis(50));
     }
 
-    // What has one copy is away with its node, and back with it; all else is there meanwhile.
+    // Keys with one replica are missing while their node is down. The other databases stay complete.
     cluster.nodes[4].kill();
     let began = Instant::now();
     while found(&cluster, 0, 5) == KEYS {

@@ -1,4 +1,4 @@
-//! Small commands beside large ones in the same partition, on real threads.
+//! Small and large commands that run concurrently in one partition.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::scope;
@@ -8,7 +8,7 @@ use super::wire::{Value, Wire};
 
 const ELEMENTS: usize = 30_000;
 
-/// `command {t}key` with so many elements of the words that `each` makes.
+/// Builds a command with `ELEMENTS` elements, using `each` for every element's arguments.
 fn large(command: &str, each: fn(usize) -> Vec<String>) -> Vec<String> {
     let head = [command.to_owned(), format!("{{t}}{command}")];
     head.into_iter()
@@ -16,7 +16,8 @@ fn large(command: &str, each: fn(usize) -> Vec<String>) -> Vec<String> {
         .collect()
 }
 
-/// Counts and pushes until told to stop, and answers how often. Large keys must be there whole or not at all.
+/// Runs `INCR` and `RPUSH` until `stop` is set, and returns the iteration count. Also checks that the large list is never partly
+/// visible.
 fn count_beside(mut wire: Wire, name: usize, stop: &AtomicBool) -> i64 {
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -35,13 +36,13 @@ fn count_beside(mut wire: Wire, name: usize, stop: &AtomicBool) -> i64 {
 }
 
 #[test]
-fn large_commands_and_small_ones_in_their_partition_all_outlive_a_kill() {
+fn concurrent_large_and_small_writes_to_one_partition_survive_a_kill() {
     let mut cluster = Cluster::of(3, &[]);
     let commands = [
         large("RPUSH", |n| vec![n.to_string()]),
         large("HSET", |n| vec![format!("field {n}"), n.to_string()]),
         large("ZADD", |n| vec![n.to_string(), format!("member {n}")]),
-        // It is long only by what it reads.
+        // A short request that reads a large key.
         ["ZUNIONSTORE", "{t}union", "1", "{t}ZADD"]
             .map(String::from)
             .into(),

@@ -1,4 +1,4 @@
-//! What a node keeps when it stops in order and when it is killed: everything.
+//! Nodes keep all data across clean shutdowns and kills.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::process::{Cluster, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
-/// How a life ends.
+/// How a node is stopped: with SIGTERM or SIGKILL.
 #[derive(Debug, Clone, Copy)]
 enum End {
     Terminated,
@@ -41,7 +41,7 @@ fn a_node_that_was_killed_keeps_everything() {
 }
 
 #[test]
-fn a_node_that_syncs_every_write_keeps_everything_however_it_ends() {
+fn with_appendfsync_always_data_survives_a_kill_and_a_shutdown() {
     keeps_everything("always", End::Killed);
     keeps_everything("always", End::Terminated);
 }
@@ -102,7 +102,7 @@ fn keeps_everything(fsync: &str, end: End) {
     for (n, value) in wire.pipeline(&gets).into_iter().enumerate() {
         assert_eq!(value, Value::from(format!("value {n}").as_str()));
     }
-    // A counter goes on counting, and new dots are new.
+    // Counters continue from their stored value, and new writes supersede old ones.
     assert_eq!(wire.say("INCR counter"), Value::Int(42));
     assert_eq!(wire.say("GET counter"), Value::from("42"));
     assert_eq!(wire.say("SET key:0 again"), Value::from("OK"));
@@ -114,7 +114,7 @@ fn keeps_everything(fsync: &str, end: End) {
     );
 }
 
-/// What must be the same before and after: counts, the keys of a scan, siblings with their dots.
+/// Returns state that must survive a restart: the key count, the key names, and one key's siblings.
 fn facts(wire: &mut Wire) -> (Value, Vec<String>, Value) {
     let mut keys = scan(wire);
     keys.sort();
@@ -140,7 +140,7 @@ fn scan(wire: &mut Wire) -> Vec<String> {
 }
 
 #[test]
-fn a_node_stays_the_same_actor_however_it_ends_and_gives_no_dot_twice() {
+fn a_restarted_node_keeps_its_actor_id_and_never_reuses_a_version_counter() {
     let (mut node, _dir) = one_node(&[]);
     let mut dots = Vec::new();
     for end in [End::Terminated, End::Killed, End::Killed, End::Terminated] {
@@ -166,7 +166,7 @@ fn a_node_stays_the_same_actor_however_it_ends_and_gives_no_dot_twice() {
 }
 
 #[test]
-fn what_was_flushed_does_not_return() {
+fn flushed_keys_stay_deleted_after_a_restart() {
     for end in [End::Terminated, End::Killed] {
         let (mut node, _dir) = one_node(&[]);
         let mut wire = node.wire();
@@ -186,7 +186,7 @@ fn what_was_flushed_does_not_return() {
 }
 
 #[test]
-fn a_node_that_returns_answers_nobody_before_it_knows_who_is_there() {
+fn the_first_writes_to_a_restarted_node_succeed() {
     let mut cluster = Cluster::of(3, &[]);
     for node in 0..3 {
         cluster.nodes[node].kill();
@@ -210,7 +210,7 @@ fn a_node_that_returns_answers_nobody_before_it_knows_who_is_there() {
 }
 
 #[test]
-fn a_cluster_of_which_all_nodes_stopped_serves_again_with_everything() {
+fn a_cluster_keeps_all_data_when_all_nodes_restart() {
     let mut cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     let sets: Vec<_> = (0..KEYS)
@@ -256,7 +256,7 @@ fn a_cluster_of_which_all_nodes_stopped_serves_again_with_everything() {
 }
 
 #[test]
-fn nodes_that_return_at_other_addresses_find_each_other_where_they_once_joined() {
+fn nodes_that_restart_at_new_addresses_reconnect_through_a_seed_node() {
     let mut cluster = Cluster::of(3, &[]);
     assert_eq!(cluster.nodes[2].wire().say("SET k v"), Value::from("OK"));
     for node in &mut cluster.nodes {
@@ -277,7 +277,7 @@ fn nodes_that_return_at_other_addresses_find_each_other_where_they_once_joined()
     }
 }
 
-/// Whether a node takes another one for live.
+/// Returns whether `node` considers the member named `other` live.
 fn sees(node: &Node, other: &str) -> bool {
     let nodes = node.wire().say("DYNAMO.NODES");
     let found = nodes
@@ -301,7 +301,7 @@ fn wait_until(node: &Node, other: &str, live: bool) {
 }
 
 #[test]
-fn a_node_that_stops_gives_owners_first_what_it_kept_for_them() {
+fn a_node_delivers_its_hints_to_live_owners_before_it_shuts_down() {
     let words = [
         "--partitions",
         "16",

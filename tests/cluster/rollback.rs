@@ -1,4 +1,4 @@
-//! Rolling back to a backup, and what a backup holds besides keys.
+//! Rolling back to a backup, and restoring ACL users and functions.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use super::bucket::{fails, succeeds};
 use super::process::{Cluster, Node};
 use super::wire::Value;
 
-/// A write that times out on a busy machine would end a restore.
+/// The long peer timeout keeps a busy machine from aborting a restore.
 const SMALL: [&str; 4] = ["--partitions", "16", "--peer-timeout-ms", "10000"];
 
 /// Runs commands that are separated by `; ` and must succeed.
@@ -34,7 +34,7 @@ fn logs_in(node: &Node, login: &str) -> bool {
     !node.wire().say(&format!("AUTH {login}")).is_error()
 }
 
-/// The node's file of the backup `b`.
+/// Returns the path of the node's data file in the backup named `b`.
 fn file_of(node: &Node) -> PathBuf {
     let files = fs::read_dir(node.dir.join("backups/b")).unwrap();
     let mut paths = files.map(|file| file.unwrap().path());
@@ -44,7 +44,7 @@ fn file_of(node: &Node) -> PathBuf {
 }
 
 #[test]
-fn keys_are_rolled_back_whatever_became_of_them() {
+fn restore_replace_rolls_back_modified_and_deleted_keys() {
     let cluster = Cluster::of(3, &SMALL);
     let [first, second, third] = &cluster.nodes[..] else {
         unreachable!()
@@ -112,7 +112,7 @@ fn keys_are_rolled_back_whatever_became_of_them() {
 }
 
 #[test]
-fn a_new_cluster_gets_users_and_functions_and_keeps_its_own_logins() {
+fn a_restore_adds_users_and_functions_without_overwriting_existing_users() {
     let old = Cluster::of(1, &SMALL);
     let source = &old.nodes[0];
     load(source, "shop", "price", 1);
@@ -153,7 +153,7 @@ fn a_new_cluster_gets_users_and_functions_and_keeps_its_own_logins() {
 }
 
 #[test]
-fn later_changes_of_users_and_functions_are_undone_only_on_request() {
+fn a_restore_reverts_changed_users_and_functions_only_on_request() {
     let cluster = Cluster::of(1, &SMALL);
     let node = &cluster.nodes[0];
     for (library, function) in [("changed", "a"), ("deleted", "b"), ("renamed", "c")] {
@@ -206,7 +206,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
-    fn each_version_restores_the_backup_of_a_mixed_cluster() {
+    fn old_and_new_nodes_both_restore_the_backup_of_a_mixed_version_cluster() {
         let shared = tempfile::tempdir().unwrap();
         for location in ["", shared.path().to_str().unwrap()] {
             let words = [&SMALL[..], &["--backup-location", location]].concat();

@@ -1,5 +1,4 @@
-//! Scripts and functions on several nodes: known everywhere, run where their keys lie, whole or not at all when a
-//! coordinator dies, and ended when they run too long.
+//! Scripts and functions in a cluster: distribution, routing, atomicity when a coordinator dies, and timeouts.
 
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
@@ -17,9 +16,9 @@ fn library(answer: &str) -> String {
     )
 }
 
-/// A node that has heard of a replaced function must reload it before the next call.
+/// Every node must reload a replaced function before its next call.
 #[test]
-fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
+fn loaded_scripts_and_functions_are_available_on_all_nodes_including_new_ones() {
     let mut cluster = Cluster::of(2, &[]);
     let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
     let loaded = wires[0].call(&["SCRIPT", "LOAD", ADD]).text();
@@ -36,7 +35,7 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
             Value::Many([1, 1, 0].map(Value::Int).to_vec())
         );
     }
-    // A library that was replaced is the new one at once, wherever it is called.
+    // A replaced library takes effect on all nodes immediately.
     for round in 0..6 {
         let answer = format!("answer {round}");
         assert_eq!(
@@ -58,7 +57,7 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
         Value::Int(8)
     );
     assert_eq!(wire.call(&["FCALL", "answer", "0"]), "answer 5".into());
-    // None of it is a key of anybody's.
+    // Stored scripts and functions are not visible as keys.
     assert_eq!(
         wire.say("SCAN 0 COUNT 100").items()[1],
         Value::Many(vec!["sum".into()])
@@ -80,7 +79,7 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
     }
 }
 
-/// Keys that a script does not name, of its slot and of others; and what is published from where it runs.
+/// Covers undeclared keys in the slot of the declared key and in other slots.
 #[test]
 fn a_script_reaches_every_key_from_every_node() {
     let cluster = Cluster::of(3, &[]);
@@ -127,7 +126,7 @@ fn a_script_reaches_every_key_from_every_node() {
 }
 
 #[test]
-fn scripts_in_a_transaction_are_done_with_the_rest_of_it() {
+fn a_script_inside_multi_is_atomic_with_its_transaction() {
     let cluster = Cluster::of(3, &[]);
     let far = "redis.call('SET', 'elsewhere', 1) return redis.call('INCR', KEYS[1])";
     for node in &cluster.nodes {
@@ -166,10 +165,9 @@ fn scripts_in_a_transaction_are_done_with_the_rest_of_it() {
     });
 }
 
-/// The coordinator is killed again and again while a script writes three keys; what is there
-/// afterwards is whole.
+/// Kills the coordinator while a script repeatedly writes three keys, which must remain equal.
 #[test]
-fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
+fn a_script_stays_atomic_when_its_coordinator_is_killed() {
     const SET_ALL: &str = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end";
     let mut cluster = Cluster::of(3, &[]);
     for round in 0..2 {
@@ -223,7 +221,7 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
 }
 
 #[test]
-fn a_script_of_several_partitions_gets_long_replies_whole() {
+fn a_cross_partition_script_reads_large_values_completely() {
     const LENGTHS: &str = "redis.call('SET', KEYS[3], 1) \
                            return {#redis.call('LRANGE', KEYS[1], 0, -1), #redis.call('GET', KEYS[2])}";
     let cluster = Cluster::of(3, &[]);
@@ -238,9 +236,9 @@ fn a_script_of_several_partitions_gets_long_replies_whole() {
     }
 }
 
-/// With `KEYS` it is no step.
+/// Calling the `KEYS` command makes the script run non-atomically, command by command.
 #[test]
-fn a_script_that_runs_command_by_command_catches_errors_and_gets_long_replies() {
+fn a_non_atomic_script_can_catch_errors_and_read_large_replies() {
     const SWEEP: &str = "local ok = pcall(function() redis.call('INCR', 'runs') redis.call('INCR', 'k:list') end) \
                          local length, deleted = #redis.call('LRANGE', 'k:list', 0, -1), 0 \
                          redis.call('RENAME', 'k:0', 'k:renamed') \
@@ -258,12 +256,10 @@ fn a_script_that_runs_command_by_command_catches_errors_and_gets_long_replies() 
     }
 }
 
-/// An endless script blocks only the clients that need its keys, and can be ended from any node;
-/// one that has written cannot, and ends by itself, leaving nothing. The script must hold up
-/// neither its thread's other tasks nor a peer's connection, or pings stop and the node is taken
-/// for dead.
+/// An endless script blocks only clients that need its keys. `SCRIPT KILL` on any node stops it, unless it has written; then it
+/// times out without effect. It must not block its thread or a peer link, or missed pings would mark the node as dead.
 #[test]
-fn a_script_that_does_not_end_is_ended() {
+fn an_endless_script_is_stopped_by_script_kill_or_by_its_timeout() {
     let cluster = Cluster::of(
         3,
         &[
@@ -328,7 +324,7 @@ fn a_script_that_does_not_end_is_ended() {
 }
 
 #[test]
-fn monitors_are_shown_what_a_script_has_had_done() {
+fn monitor_shows_the_commands_that_a_script_runs() {
     let cluster = Cluster::of(1, &[]);
     let mut watching = cluster.nodes[0].wire();
     let mut asking = cluster.nodes[0].wire();
@@ -353,9 +349,9 @@ fn monitors_are_shown_what_a_script_has_had_done() {
     assert_eq!(lines.last().unwrap(), r#"lua] "SET" "k9" "v""#);
 }
 
-/// A script may answer any error, also one by which nodes say what became of a command.
+/// A script may return an error that looks like an internal retryable error, which must not cause a retry.
 #[test]
-fn a_script_is_done_once_whatever_its_own_error_says() {
+fn a_script_is_not_retried_when_its_error_looks_like_a_retryable_one() {
     const FAIL: &str = "redis.call('INCR', KEYS[1]) return {err = ARGV[1]}";
     let cluster = Cluster::of(2, &[]);
     let mut wrong = Vec::new();

@@ -1,4 +1,4 @@
-//! Secrets stay secret, and a client that has not logged in gets nothing.
+//! Secrets are never exposed, and unauthenticated clients cannot run commands.
 
 use std::fs;
 
@@ -106,7 +106,7 @@ fn a_password_comes_from_a_file_which_is_read_again_on_request() {
 }
 
 #[test]
-fn a_client_that_does_not_log_in_keeps_neither_its_place_nor_memory() {
+fn unauthenticated_clients_are_dropped_at_their_buffer_count_and_time_limits() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
         dir.path(),
@@ -127,7 +127,7 @@ fn a_client_that_does_not_log_in_keeps_neither_its_place_nor_memory() {
     ok(&mut admin, &["SET k v"]);
 }
 
-/// Every command, with the words that a login knows, whole and with bytes changed. `REDYNAMO_FUZZ` says how many.
+/// Sends random commands with login-like arguments, intact and corrupted. `REDYNAMO_FUZZ` sets their number.
 #[test]
 fn nothing_that_is_sent_before_a_login_is_run() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! What a cluster tells its operators: a command explained, the terminal's screens, and logs that
-//! give nothing away.
+//! Observability: command traces, terminal output, metrics, and the absence of user data in logs.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::process::{Cluster, TIMEOUT, program, signal};
 use super::wire::{Value, Wire};
 
-/// Commands that end a connection or a node, or that answer later; and those about backups, of which a log has the names.
+/// Commands that the log test skips: they block, close the connection, stop the node, or log a backup name.
 const LEFT_OUT: [&str; 14] = [
     "shutdown",
     "debug",
@@ -30,7 +29,7 @@ const LEFT_OUT: [&str; 14] = [
     "dynamo.restore",
 ];
 
-/// What the steps of a trace say, checked to be in order.
+/// Returns the lines of a trace, and asserts that they are in time order.
 fn said(steps: &Value) -> Vec<String> {
     let steps: Vec<&[Value]> = steps.items().iter().map(Value::items).collect();
     assert!(steps.is_sorted_by_key(|step| step[0].int()), "{steps:?}");
@@ -48,7 +47,7 @@ fn position(steps: &[String], what: &str) -> usize {
 }
 
 #[test]
-fn a_command_is_explained_at_whichever_node_it_arrives() {
+fn dynamo_trace_shows_the_stages_of_a_command_sent_to_any_node() {
     let cluster = Cluster::of(
         3,
         &[
@@ -100,7 +99,7 @@ fn a_command_is_explained_at_whichever_node_it_arrives() {
 }
 
 #[test]
-fn slow_commands_carry_what_became_of_them_wherever_that_was() {
+fn slow_log_entries_include_the_trace_from_the_coordinator() {
     let cluster = Cluster::of(
         3,
         &["--slowlog-log-slower-than", "0", "--slowlog-trace", "yes"],
@@ -116,7 +115,7 @@ fn slow_commands_carry_what_became_of_them_wherever_that_was() {
     }
 }
 
-/// A collector of traces: hands on the spans of each letter that it is sent.
+/// Starts a mock trace collector. Returns its address and a channel with the spans of each request.
 fn collector() -> (String, Receiver<Vec<serde_json::Value>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -157,7 +156,7 @@ fn now_ns() -> u128 {
 }
 
 #[test]
-fn spans_lie_between_a_request_and_its_reply() {
+fn trace_span_timestamps_fall_between_request_and_reply() {
     let (address, letters) = collector();
     let cluster = Cluster::of(2, &["--trace-collector", &address, "--trace-one-in", "1"]);
     let began = now_ns();
@@ -166,7 +165,7 @@ fn spans_lie_between_a_request_and_its_reply() {
     }
     let ended = now_ns();
     let mut spans = Vec::new();
-    // One at the coordinator, and two of the one that was sent on to it.
+    // The direct `SET` produces one span, and the forwarded `SET` two.
     while spans.len() < 3 {
         let letter = letters.recv_timeout(TIMEOUT).unwrap();
         spans.extend(letter.into_iter().filter(|span| span["name"] == "set"));
@@ -230,7 +229,7 @@ fn no_key_and_no_value_is_logged_unless_details_are_asked_for() {
 }
 
 #[test]
-fn nobody_is_woken_by_a_start_a_join_or_a_stop() {
+fn a_normal_start_join_and_shutdown_log_no_unexpected_warnings() {
     let mut cluster = Cluster::of(
         3,
         &[
@@ -250,7 +249,7 @@ fn nobody_is_woken_by_a_start_a_join_or_a_stop() {
             log.contains("Ready to accept connections") && log.contains("bye bye"),
             "{log}"
         );
-        // The remaining nodes cannot tell that a peer was meant to stop.
+        // The remaining nodes cannot distinguish a peer's shutdown from a failure, so these warnings are expected.
         let of_others =
             |line: &&str| line.contains("is down") || line.contains("This node is alone");
         let warnings: Vec<&str> = log
@@ -273,7 +272,7 @@ fn shown(words: &[&str], port: u16) -> (Output, String) {
 }
 
 #[test]
-fn the_terminal_shows_a_cluster_and_says_what_is_wrong_with_it() {
+fn status_and_doctor_report_a_healthy_cluster_and_a_dead_node() {
     let mut cluster = Cluster::of(3, &[]);
     let port = cluster.nodes[0].port;
     let (output, text) = shown(&["status"], port);
@@ -308,7 +307,7 @@ fn the_terminal_shows_a_cluster_and_says_what_is_wrong_with_it() {
     assert!(!output.status.success() && !output.stderr.is_empty());
 }
 
-/// A program in a terminal of its own, and all that it has drawn there.
+/// A subcommand running in a pseudo-terminal, with its captured output.
 struct Screen {
     child: Child,
     keys: ChildStdin,
@@ -387,13 +386,13 @@ fn wait_until(mut is_so: impl FnMut() -> bool, what: &str) {
 }
 
 #[test]
-fn top_shows_a_cluster_in_a_terminal_and_ends_while_its_node_hangs() {
+fn top_lists_the_nodes_and_can_be_quit_while_its_node_hangs() {
     let cluster = Cluster::of(2, &["--replicas", "2"]);
     let words = format!("top --port {}", cluster.nodes[0].port);
     let screen = Screen::of(&words);
     screen.wait_for("node-2");
     signal(cluster.nodes[0].pid(), "STOP");
-    // Of a line only what differs from the last is drawn.
+    // Match a single word, because only the changed part of a line is redrawn.
     screen.wait_for("silent");
     screen.press_q();
     let (output, said) = shown(&["doctor"], cluster.nodes[1].port);
@@ -408,14 +407,14 @@ fn top_shows_a_cluster_in_a_terminal_and_ends_while_its_node_hangs() {
     signal(cluster.nodes[0].pid(), "CONT");
 }
 
-/// Each key is on all three nodes, but the sum of their figures must count it once.
+/// Each key has three replicas, but the sum of the nodes' metrics must count it once.
 #[test]
-fn keys_that_all_nodes_count_add_up_to_what_the_cluster_has() {
+fn the_key_count_metrics_of_all_nodes_sum_to_dbsize() {
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
     (0..300).for_each(|key| assert_eq!(wire.say(&format!("SET key:{key} x")), "OK".into()));
     (0..20).for_each(|key| assert_eq!(wire.say(&format!("DEL key:{key}")), Value::Int(1)));
-    // Nodes learn of each other's keys about once a second, and must not add those to their own.
+    // Nodes exchange key counts about once a second, and must not add them to their own metric.
     for node in &cluster.nodes {
         let mut wire = node.wire();
         wait_until(
@@ -433,9 +432,9 @@ fn keys_that_all_nodes_count_add_up_to_what_the_cluster_has() {
 }
 
 #[test]
-fn a_node_that_has_no_tables_has_merged_none() {
+fn an_empty_node_reports_no_compactions() {
     let cluster = Cluster::of(1, &[]);
-    // It looks for something to merge about once a second.
+    // The node checks for compaction work about once a second.
     sleep(Duration::from_secs(3));
     let figure = |name: &str| cluster.nodes[0].figure(name);
     assert_eq!(figure("redynamo_storage_tables"), 0);

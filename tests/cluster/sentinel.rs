@@ -1,4 +1,4 @@
-//! Nodes as Sentinels. `tests/clients/sentinel.py` fails real libraries over.
+//! Redis Sentinel emulation. `tests/clients/sentinel.py` tests failover with real client libraries.
 
 use redynamo::commands::everything;
 
@@ -11,7 +11,7 @@ fn master(node: &Node) -> Option<u16> {
 }
 
 #[test]
-fn nodes_name_a_live_master_and_none_when_they_cannot_write() {
+fn sentinel_reports_a_live_master_or_none_if_writes_are_unavailable() {
     let mut cluster = Cluster::of(3, &["--sentinel-master-name", "shop"]);
     let mut old = None;
     eventually("all name the same node", || {
@@ -26,7 +26,7 @@ fn nodes_name_a_live_master_and_none_when_they_cannot_write() {
     client.say("SUBSCRIBE +switch-master");
     application.say("PSUBSCRIBE *");
     first.kill();
-    // The last switch of the start may come first.
+    // Skip any `+switch-master` message left over from startup.
     let from = format!("shop 127.0.0.1 {} 127.0.0.1 ", first.port);
     let new = loop {
         if let Some(port) = client.read().unwrap().items()[2].text().strip_prefix(&from) {

@@ -1,4 +1,4 @@
-//! Steps whose keys have several coordinators: what operators see of them, large ones, and a kill in their midst.
+//! Atomic operations across several coordinators: observability, large operations and coordinator failure.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{scope, sleep};
@@ -39,7 +39,7 @@ fn dial(cluster: &Cluster, at: usize) -> Wire {
 }
 
 #[test]
-fn doctor_names_a_busy_script_only_if_it_spans_coordinators() {
+fn doctor_flags_a_frequent_script_only_if_it_spans_coordinators() {
     let (cluster, [a, b]) = spread_cluster();
     let mut wire = dial(&cluster, 0);
     let sha = wire.call(&["SCRIPT", "LOAD", INCR_BOTH]).text();
@@ -73,7 +73,7 @@ fn doctor_names_a_busy_script_only_if_it_spans_coordinators() {
 }
 
 #[test]
-fn a_trace_shows_the_participants_at_whichever_node_it_begins() {
+fn the_trace_of_a_cross_node_mset_lists_its_coordinators_from_any_node() {
     let (cluster, [a, b]) = spread_cluster();
     let participants = [&a, &b].map(|key| coordinator_of(&cluster, key));
     for asked in 0..3 {
@@ -93,7 +93,7 @@ fn a_trace_shows_the_participants_at_whichever_node_it_begins() {
 }
 
 #[test]
-fn metrics_count_steps_by_kind_and_their_waits_and_restarts() {
+fn metrics_count_local_and_cross_node_commits_and_their_waits_and_restarts() {
     let (cluster, [a, b]) = spread_cluster();
     let total = |name: &str| -> u64 {
         let name = format!("redynamo_{name}_total");
@@ -123,7 +123,7 @@ fn metrics_count_steps_by_kind_and_their_waits_and_restarts() {
 
 #[test]
 fn clients_of_other_nodes_get_no_error_when_a_coordinator_is_killed() {
-    // The coordinator of both keys, the runner of the step, and its other participant.
+    // Cases: kill the coordinator of both keys, of the first key only, and of the second key only.
     for (nodes, killed_key) in [(3, 0), (5, 0), (5, 1)] {
         let mut cluster = Cluster::of(nodes, &PATIENT);
         let keys = two_keys(&cluster);
@@ -166,9 +166,9 @@ fn clients_of_other_nodes_get_no_error_when_a_coordinator_is_killed() {
 }
 
 #[test]
-fn a_large_copy_store_or_rename_appears_at_one_moment() {
+fn a_large_copy_store_or_rename_is_atomic() {
     const MEMBERS: i64 = 9_000;
-    // For each key its size, and how many it has of some members from all over the set.
+    // Returns each set's size and how many of nine sample members it contains.
     const LOOK: &str = "
         local seen = {}
         for at, key in ipairs(KEYS) do
@@ -253,7 +253,7 @@ mod long {
 
     #[test]
     #[ignore = "long: writes 300,000 keys in one step"]
-    fn a_step_with_very_many_keys_outlasts_the_clients_that_wait_for_it() {
+    fn a_huge_mset_or_script_completes_without_failing_concurrent_clients() {
         for (nodes, keys) in [(3, 300_000), (5, 60_000)] {
             let cluster = Cluster::of(
                 nodes,

@@ -1,4 +1,4 @@
-//! What keeps a node from starting is said in one line, and the program ends with an error; only joining is tried for ever.
+//! Startup errors are reported in one line with a failing exit code. Only joining is retried indefinitely.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::process::{Cluster, Node, TIMEOUT, free_ports};
 use super::wire::Value;
 
-/// Runs a node that cannot start, and takes what it says.
+/// Asserts that a node fails to start, and returns its output.
 fn fails(dir: &Path, words: &[&str]) -> String {
     let beside = tempfile::tempdir().unwrap();
     let mut node = Node::new(beside.path(), "failing", words);
@@ -23,7 +23,7 @@ fn fails(dir: &Path, words: &[&str]) -> String {
     said
 }
 
-/// The one line of what was said that has `wanted`; it must be the only one that complains.
+/// Returns the only output line that contains `wanted`, which must be the last line.
 fn complaint<'s>(said: &'s str, wanted: &str) -> &'s str {
     let complaints: Vec<&str> = said.lines().filter(|line| line.contains(wanted)).collect();
     let [one] = complaints[..] else {
@@ -37,7 +37,7 @@ fn complaint<'s>(said: &'s str, wanted: &str) -> &'s str {
     one
 }
 
-/// A data directory that a node left in order, with some keys.
+/// Returns the data directory of a cleanly stopped node with 100 keys.
 fn used_directory() -> (tempfile::TempDir, PathBuf) {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "data", &[]);
@@ -55,7 +55,7 @@ fn used_directory() -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
+fn a_port_in_use_fails_startup_with_an_error_that_names_it() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
@@ -74,7 +74,7 @@ fn a_port_in_use_is_named() {
 }
 
 #[test]
-fn a_directory_in_use_is_named_and_its_owner_goes_on() {
+fn a_second_node_cannot_open_a_data_directory_in_use() {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "owner", &[]);
     node.serve();
@@ -87,7 +87,7 @@ fn a_directory_in_use_is_named_and_its_owner_goes_on() {
 }
 
 #[test]
-fn a_directory_in_which_somebody_else_has_files_of_our_names_is_left_alone() {
+fn a_foreign_directory_with_conflicting_file_names_is_refused_and_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("rows")).unwrap();
     fs::write(dir.path().join("rows/letter.txt"), "dear").unwrap();
@@ -101,7 +101,7 @@ fn a_directory_in_which_somebody_else_has_files_of_our_names_is_left_alone() {
 }
 
 #[test]
-fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_file() {
+fn the_first_start_tolerates_unrelated_files_in_the_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
         dir.path(),
@@ -130,7 +130,7 @@ fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_fi
 }
 
 #[test]
-fn a_damaged_directory_is_named() {
+fn a_damaged_metadata_file_fails_startup_with_an_error_that_names_it() {
     let (_parent, dir) = used_directory();
     for (file, what) in [("FORMAT", "FORMAT"), ("MARK", "mark")] {
         let path = dir.join(file);
@@ -149,14 +149,14 @@ fn a_damaged_directory_is_named() {
         }
         fs::write(&path, &sound).unwrap();
     }
-    // Nothing was made worse by trying.
+    // The failed starts must not have damaged the data.
     let mut node = Node::new(dir.parent().unwrap(), "data", &[]);
     node.serve();
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(100));
 }
 
 #[test]
-fn damaged_files_of_the_engine_are_told_or_harmless_but_never_wrong_answers() {
+fn damaged_storage_files_either_fail_startup_or_lose_no_data() {
     let (parent, dir) = used_directory();
     let sound = parent.path().join("sound");
     copy(&dir, &sound);
@@ -177,7 +177,7 @@ fn damaged_files_of_the_engine_are_told_or_harmless_but_never_wrong_answers() {
     assert!(told > 0, "no damage was noticed at all");
 }
 
-/// Ways to spoil a file.
+/// Returns named, corrupted variants of a file's contents.
 fn damages(sound: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let half = &sound[..sound.len() / 2];
     let mut garbled = sound.to_vec();
@@ -242,7 +242,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_format_of_the_future_is_told_from_damage() {
+fn a_newer_data_format_is_reported_as_unsupported_not_as_damage() {
     let (_parent, dir) = used_directory();
     let body = format!(
         "redynamo data directory\nformat {}\ncreated by 9.0.0\n",
@@ -262,7 +262,7 @@ fn a_format_of_the_future_is_told_from_damage() {
 }
 
 #[test]
-fn a_copied_directory_is_served_by_a_new_actor() {
+fn a_node_started_on_a_copied_data_directory_takes_a_new_actor_id() {
     let (parent, dir) = used_directory();
     copy(&dir, &parent.path().join("copied"));
     let mut node = Node::new(parent.path(), "copied", &[]);
@@ -276,7 +276,7 @@ fn a_copied_directory_is_served_by_a_new_actor() {
 }
 
 #[test]
-fn fewer_databases_than_hold_keys_are_refused() {
+fn startup_fails_if_the_databases_setting_excludes_a_non_empty_database() {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "data", &[]);
     node.serve();
@@ -295,7 +295,7 @@ fn fewer_databases_than_hold_keys_are_refused() {
 }
 
 #[test]
-fn a_node_that_cannot_join_says_why_tries_for_ever_and_ends_in_order_when_told() {
+fn a_node_that_cannot_join_logs_why_keeps_retrying_and_shuts_down_cleanly() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &["--cluster-secret", "right"]);
     first.serve();
@@ -355,7 +355,7 @@ fn a_node_that_cannot_join_says_why_tries_for_ever_and_ends_in_order_when_told()
 }
 
 #[test]
-fn a_node_joins_as_soon_as_there_is_somebody_to_join() {
+fn a_waiting_node_joins_once_its_seed_node_starts() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &[]);
     let mut second = Node::new(
@@ -371,7 +371,7 @@ fn a_node_joins_as_soon_as_there_is_somebody_to_join() {
 }
 
 #[test]
-fn a_node_tells_its_supervisor_when_it_serves_and_keeps_its_pid_file_until_it_ends() {
+fn a_node_notifies_systemd_when_ready_and_removes_its_pid_file_on_exit() {
     let dir = tempfile::tempdir().unwrap();
     let (pid_file, path) = (dir.path().join("node.pid"), dir.path().join("notify"));
     let supervisor = UnixDatagram::bind(&path).unwrap();
@@ -422,7 +422,7 @@ fn a_command_that_does_not_exist_cannot_be_renamed() {
 }
 
 #[test]
-fn a_renamed_command_is_sent_on_to_nodes_that_know_it_by_its_own_name() {
+fn a_renamed_command_is_forwarded_under_its_original_name() {
     let mut cluster = Cluster::of(3, &[]);
     let renamed = &mut cluster.nodes[0];
     renamed.terminate();
@@ -456,9 +456,9 @@ fn a_renamed_command_is_sent_on_to_nodes_that_know_it_by_its_own_name() {
     }
 }
 
-/// As `redis-cli shutdown; redis-server` does: the connection ends with the process, which has its port and its data until then.
+/// Models `redis-cli shutdown; redis-server`. The connection must not close before the ports and data directory are released.
 #[test]
-fn who_has_had_a_node_end_may_start_it_again_at_once() {
+fn a_node_can_restart_as_soon_as_shutdown_closes_the_connection() {
     let parent = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = Vec::new();
     for round in 1..=5 {

@@ -1,4 +1,4 @@
-//! Clusters in the states that the runbooks name: `/ready`, `wait`, `status` and `doctor` say what clients really get.
+//! Puts clusters into each runbook's state, and checks that `/ready`, `wait`, `status` and `doctor` match what clients observe.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,7 +51,7 @@ fn keys(node: &Node) -> Vec<String> {
     keys.into_values().collect()
 }
 
-/// In how many partitions a command succeeds. A refusal may take seconds, so all are tried at once.
+/// Counts the partitions in which a command succeeds. Tries them concurrently, because a refusal may take seconds.
 fn successes(node: &Node, command: &str) -> usize {
     let succeeds = |key: String| !node.wire().say(&command.replace("KEY", &key)).is_error();
     scope(|threads| {
@@ -66,7 +66,7 @@ fn successes(node: &Node, command: &str) -> usize {
     })
 }
 
-/// What is wrong with a node's statements, if anything is.
+/// Returns a node's health report if it contradicts the expected state or the results of real reads and writes.
 fn untruth(node: &Node, verdict: &str, findings: &[&str]) -> Option<String> {
     for subcommand in ["status", "doctor"] {
         let (is_well, said) = tool(node, &[subcommand]);
@@ -97,7 +97,7 @@ fn untruth(node: &Node, verdict: &str, findings: &[&str]) -> Option<String> {
     (!is_right).then(|| format!("{read} read, {written} written\n{ready}\n{info}"))
 }
 
-/// Waits until each node has noticed a state, and what it says is what its clients get.
+/// Waits until every node reports the expected state, and real reads and writes confirm it.
 #[track_caller]
 fn check(nodes: &[Node], verdict: &str, findings: &[&str]) {
     for node in nodes {
@@ -114,7 +114,7 @@ fn check(nodes: &[Node], verdict: &str, findings: &[&str]) {
 }
 
 #[test]
-fn no_runbook_is_forgotten() {
+fn every_runbook_is_mentioned_in_this_test_file() {
     let tests = include_str!("states.rs");
     for page in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/runbooks")).unwrap() {
         let path = page.unwrap().path();
@@ -124,13 +124,13 @@ fn no_runbook_is_forgotten() {
 }
 
 #[test]
-fn nodes_die_and_return() {
+fn health_reports_track_node_failures_and_restarts() {
     let nodes = &mut cluster(3, &[]).nodes;
     check(nodes, ONE_MAY_FAIL, &[]);
     nodes[2].kill();
     check(&nodes[..2], NONE_MAY_FAIL, &["RedynamoNodeDown"]);
     nodes[1].terminate();
-    // RedynamoWritesFailing
+    // This state also covers the RedynamoWritesFailing runbook.
     check(
         &nodes[..1],
         DOWN,
@@ -140,7 +140,7 @@ fn nodes_die_and_return() {
     assert!(order(nodes[1].start(), "wait").contains("only 2 of 3 nodes are up"));
     check(&nodes[..2], NONE_MAY_FAIL, &[]);
 
-    // After a full stop one node is too few, and two are enough.
+    // After all nodes have stopped, the cluster needs two of them to serve again.
     nodes[..2].iter_mut().for_each(Node::kill);
     nodes[2].serve();
     check(&nodes[2..], DOWN, &[]);
@@ -150,7 +150,7 @@ fn nodes_die_and_return() {
 }
 
 #[test]
-fn the_next_node_may_be_stopped_once_wait_returns() {
+fn another_node_can_be_stopped_safely_once_the_wait_subcommand_returns() {
     let nodes = &mut cluster(2, &[]).nodes;
     check(nodes, NONE_MAY_FAIL, &["3 copies are wanted"]);
     let seed = format!("127.0.0.1:{}", nodes[1].peer_port);
@@ -163,7 +163,7 @@ fn the_next_node_may_be_stopped_once_wait_returns() {
 }
 
 #[test]
-fn disks_fill_up() {
+fn health_reports_show_full_disks_and_refused_writes() {
     const FULL: &str = "CONFIG SET disk-free-min 900000gb";
     let nodes = &cluster(3, &[]).nodes;
     ok(&nodes[0], FULL);
@@ -189,12 +189,12 @@ fn disks_fill_up() {
 }
 
 #[test]
-fn stand_ins_help_only_sloppy_quorums() {
+fn with_two_of_four_nodes_down_only_sloppy_quorums_keep_all_keys_writable() {
     let nodes = &mut cluster(4, &[]).nodes;
     check(&nodes[..1], ONE_MAY_FAIL, &[]);
     nodes[2..].iter_mut().for_each(Node::kill);
     let left = &nodes[..2];
-    // RedynamoHintsPilingUp
+    // This state covers the RedynamoHintsPilingUp runbook.
     check(left, "all keys can be written, but reads MAY MISS", &[]);
     assert!(
         left.iter()
@@ -206,7 +206,7 @@ fn stand_ins_help_only_sloppy_quorums() {
 }
 
 #[test]
-fn a_single_node_serves_with_what_ails_it() {
+fn a_single_node_reports_non_fatal_alerts_and_keeps_serving() {
     let certificates = Certificates::new();
     certificates.authority.issue("node", 20).unwrap();
     let nodes = [certificates.node(&SMALL).0];
@@ -227,7 +227,7 @@ fn a_single_node_serves_with_what_ails_it() {
     ok(node, "DYNAMO.SCRUB NOW");
 
     let _idle: Vec<_> = (0..200).map(|_| node.wire()).collect();
-    // Connections are accepted in order.
+    // Connections are accepted in order, so this reply proves that all earlier ones are open.
     node.wire().say("PING");
     let most = Some(node.figure("process_open_fds") + 40);
     prlimit(
@@ -274,7 +274,7 @@ fn rows_lost_during_anti_entropy_are_reported_and_fetched_again() {
 }
 
 #[test]
-fn a_missing_right_is_named() {
+fn doctor_names_the_acl_permission_that_it_lacks() {
     let nodes = &cluster(1, &["--user", "watcher on >hush +dynamo.nodes"]).nodes;
     let doctor = || {
         tool(
@@ -296,7 +296,7 @@ fn a_missing_right_is_named() {
 }
 
 #[test]
-fn every_order_is_done_at_every_node_when_it_returns() {
+fn admin_subcommands_have_taken_effect_on_all_nodes_when_they_return() {
     let nodes = &cluster(3, &[]).nodes;
     successes(&nodes[0], "SET KEY v");
     let mut wires: Vec<_> = nodes.iter().map(Node::wire).collect();
@@ -330,7 +330,7 @@ mod long {
 
     #[test]
     #[ignore = "long: waits for timeouts"]
-    fn a_node_hangs() {
+    fn health_reports_show_a_hung_node() {
         let nodes = &cluster(3, &[]).nodes;
         signal(nodes[0].pid(), "STOP");
         check(
@@ -349,7 +349,7 @@ mod long {
 
     #[test]
     #[ignore = "long: four clusters"]
-    fn other_quorums_tolerate_as_many_failures_as_is_said() {
+    fn reported_fault_tolerance_is_correct_for_each_quorum_setting() {
         let read_only = "all keys can be read, NO keys can be written";
         for (words, verdicts) in [
             (
@@ -377,7 +377,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs libfaketime too"]
-    fn a_clock_is_off() {
+    fn health_reports_show_clock_skew() {
         let nodes = &mut cluster(3, &[]).nodes;
         let variables = [
             ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
@@ -394,7 +394,7 @@ mod long {
 
     #[test]
     #[ignore = "long: waits for two scheduled times"]
-    fn backups_are_missed() {
+    fn health_reports_show_missed_scheduled_backups() {
         let nodes = &cluster(1, &[]).nodes;
         fs::write(nodes[0].dir.join("backups"), "in the way").unwrap();
         nodes[0]
@@ -406,12 +406,12 @@ mod long {
 
     #[test]
     #[ignore = "long: each sync takes over a second; needs strace"]
-    fn a_disk_is_slow() {
+    fn a_node_with_a_slow_disk_is_still_reported_as_available() {
         let nodes = &cluster(1, &[]).nodes;
-        // RedynamoSyncToDiskSlow
+        // This state covers the RedynamoSyncToDiskSlow runbook.
         let _slow = Injection::into(nodes[0].pid(), SYNCS, "delay_enter=1200000", &[]);
         check(nodes, NONE_MAY_FAIL, &[]);
-        // RedynamoSlow
+        // This state covers the RedynamoSlow runbook.
         ok(&nodes[0], "CONFIG SET appendfsync always");
         check(nodes, NONE_MAY_FAIL, &[]);
     }
@@ -446,7 +446,7 @@ mod long {
 
     #[test]
     #[ignore = "long: many restarts"]
-    fn a_member_is_cut_off_and_then_loses_its_directory() {
+    fn health_reports_track_a_node_that_is_isolated_and_then_wiped() {
         let nodes = &mut cluster(3, &["--sync-interval-ms", "1000"]).nodes;
         nodes[2].terminate();
         nodes[2]
@@ -473,7 +473,7 @@ mod long {
         );
         assert!(!tool(&nodes[0], &["doctor"]).1.contains("start it again"));
 
-        // Without its data, it makes no quorum with one other node.
+        // A wiped node and one intact node do not form a quorum.
         nodes[1..].iter_mut().for_each(Node::kill);
         nodes[2]
             .words

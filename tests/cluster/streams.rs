@@ -1,4 +1,4 @@
-//! Clients that wait for entries at one node while others add them at another.
+//! Blocking stream reads on one node while entries are added through another.
 
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ fn begin(wire: &mut Wire, line: &str) {
         .unwrap();
 }
 
-/// Waits until so many clients of a node wait.
+/// Waits until the node reports `count` blocked clients.
 fn until_waiting(wire: &mut Wire, count: usize) {
     let began = Instant::now();
     while !wire
@@ -33,7 +33,7 @@ fn of_stream(name: &str, entries: Vec<Value>) -> Value {
 }
 
 #[test]
-fn who_reads_at_one_node_is_told_what_is_added_at_another() {
+fn a_blocked_xread_receives_entries_added_through_another_node() {
     let cluster = Cluster::of(3, &[]);
     for round in 0..6 {
         let (reading, adding) = (&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3]);
@@ -67,7 +67,7 @@ fn who_reads_at_one_node_is_told_what_is_added_at_another() {
 }
 
 #[test]
-fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
+fn each_entry_is_delivered_to_exactly_one_blocked_group_consumer() {
     const ENTRIES: usize = 300;
     let cluster = Cluster::of(3, &[]);
     cluster.nodes[0].wire().say("XGROUP CREATE s g $ MKSTREAM");
@@ -94,7 +94,7 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
         let readers: Vec<_> = readers.collect();
         let mut wires: Vec<Wire> = cluster.nodes.iter().map(|node| node.wire()).collect();
         (0..ENTRIES).for_each(|n| drop(wires[n % 3].say(&format!("XADD s * f {n}"))));
-        // A reader that gets two end marks leaves another without one.
+        // Keep adding end markers, because one reader may consume two.
         eventually("all readers have ended", || {
             wires[0].say("XADD s * f end");
             readers.iter().all(|reader| reader.is_finished())
@@ -109,9 +109,9 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
     assert_eq!(numbers, (0..ENTRIES).collect::<Vec<_>>());
 }
 
-/// A queue that was never served has no earlier state to compare with, so it must count as changed after FLUSHDB.
+/// `FLUSHDB` must wake a blocked reader even if its stream has never delivered an entry.
 #[test]
-fn who_waits_in_a_group_that_goes_is_told_so() {
+fn a_blocked_xreadgroup_fails_when_its_group_or_stream_is_removed() {
     let cluster = Cluster::of(3, &[]);
     let gone = |name: &str| {
         format!(
@@ -145,7 +145,7 @@ fn who_waits_in_a_group_that_goes_is_told_so() {
 }
 
 #[test]
-fn who_waits_for_entries_can_be_woken_without_any() {
+fn client_unblock_wakes_a_blocked_xread() {
     let cluster = Cluster::of(2, &[]);
     let node = &cluster.nodes[0];
     let mut reader = node.wire();
@@ -182,7 +182,7 @@ fn a_waiting_consumer_claims_an_entry_when_it_is_released_or_has_become_idle() {
     until_waiting(&mut cluster.nodes[1].wire(), 1);
     first.say("XNACK s g FAIL IDS 1 1");
     assert_eq!(deliveries(second.read().unwrap()), 1);
-    // Longer than the turns that the changes above may still give.
+    // The idle time outlasts any wake-ups from the earlier commands, so only a timer can unblock this read.
     assert_eq!(
         deliveries(first.say("XREADGROUP GROUP g a BLOCK 0 CLAIM 1200 STREAMS s >")),
         2

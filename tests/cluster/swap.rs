@@ -1,4 +1,4 @@
-//! `SWAPDB` beside other clients, and when a node is killed. The simulator has the faults of a cluster.
+//! `SWAPDB` with concurrent clients and node kills. The simulator covers cluster faults.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::thread::scope;
@@ -7,7 +7,7 @@ use super::process::{Cluster, eventually};
 use super::wire::{Value, request};
 
 #[test]
-fn a_swap_serves_the_clients_that_wait_for_a_key() {
+fn swapdb_wakes_clients_blocked_on_a_key() {
     for nodes in [1, 2] {
         let cluster = Cluster::of(nodes, &[]);
         let [mut waiting, mut wire] = [(); 2].map(|()| cluster.nodes[nodes - 1].wire());
@@ -25,7 +25,7 @@ fn a_swap_serves_the_clients_that_wait_for_a_key() {
 }
 
 #[test]
-fn swaps_lose_no_write_and_a_kill_leaves_each_whole_or_absent() {
+fn swapdb_loses_no_concurrent_write_and_is_atomic_across_kills() {
     let mut cluster = Cluster::of(1, &[]);
     let node = &mut cluster.nodes[0];
     let keys: String = (0..200).map(|n| format!(" key:{n}")).collect();

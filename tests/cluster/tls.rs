@@ -1,4 +1,4 @@
-//! TLS for clients: which are admitted, which files are accepted, and the errors for the others.
+//! TLS for clients: certificate verification, accepted file formats and error messages.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use super::process::{Cluster, Node, eventually, free_ports, program};
 use super::users::{is_closed, ok};
 use super::wire::{Value, Wire, request};
 
-/// The user that a client is; none if it does not get in.
+/// Returns a TLS client's ACL user, or `None` if the connection is rejected.
 fn user_of(client: &Arc<ClientConfig>, port: u16) -> Option<String> {
     Wire::new(connect(client, port))
         .try_call(&["ACL", "WHOAMI"])
@@ -24,12 +24,12 @@ fn user_of(client: &Arc<ClientConfig>, port: u16) -> Option<String> {
 }
 
 #[test]
-fn a_certificate_must_be_of_the_authority_in_time_and_the_clients_own() {
+fn a_client_certificate_must_be_trusted_unexpired_and_match_its_key() {
     let ours = Certificates::new();
     let theirs = Certificates::new();
     ours.authority.issue("expired", -1).unwrap();
     let (node, port) = ours.node(&[]);
-    // Its authority has the name of ours.
+    // This certificate's CA has the same name as the trusted CA.
     let foreign = theirs.path("app");
     let shown = [
         Some(("app", "app")),
@@ -56,7 +56,7 @@ fn a_certificate_must_be_of_the_authority_in_time_and_the_clients_own() {
 }
 
 #[test]
-fn a_certificate_names_its_user_while_that_is_on() {
+fn a_certificates_common_name_logs_in_the_matching_enabled_user() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--user", "app on +acl|whoami"]);
     let user = |name| user_of(&certificates.client(Some(name)), port).unwrap();
@@ -78,7 +78,7 @@ fn a_certificate_names_its_user_while_that_is_on() {
 }
 
 #[test]
-fn a_client_on_the_wrong_kind_of_port_is_closed_with_one_line() {
+fn a_tls_and_plaintext_mismatch_closes_the_connection_and_is_logged_once() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&[]);
     let lines =
@@ -124,7 +124,7 @@ fn pipelines_large_replies_and_messages_arrive_whole() {
 }
 
 #[test]
-fn versions_suites_and_sessions_are_as_they_are_set() {
+fn tls_versions_cipher_suites_and_session_caching_follow_the_settings() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--tls-auth-clients", "no"]);
     let old = certificates.client_of(&TLS12, None);
@@ -158,7 +158,7 @@ fn versions_suites_and_sessions_are_as_they_are_set() {
 }
 
 #[test]
-fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connection() {
+fn an_expiring_certificate_is_reported_and_reloaded_without_disconnects() {
     let certificates = Certificates::new();
     certificates.authority.issue("node", 20).unwrap();
     let (node, port) = certificates.node(&["--tls-auth-clients", "no"]);
@@ -200,7 +200,7 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
 }
 
 #[test]
-fn wrong_files_are_refused_with_their_cause_at_the_start_and_later() {
+fn invalid_tls_files_are_rejected_with_a_reason_at_startup_and_at_run_time() {
     let certificates = Certificates::new();
     let strangers = Certificates::new();
     certificates.authority.issue("old", -3).unwrap();
@@ -266,9 +266,9 @@ fn wrong_files_are_refused_with_their_cause_at_the_start_and_later() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn files_that_openssl_makes_are_taken() {
+fn certificates_and_keys_generated_by_openssl_are_accepted() {
     let made = Certificates::new();
-    // Two authorities of one name. Before OpenSSL 3.2 what they sign in this way is of version 1.
+    // Create two CAs with the same name. OpenSSL before 3.2 issues X.509 v1 certificates from these commands.
     for name in ["good", "evil"] {
         made.openssl(&format!(
             "req -x509 -newkey rsa:2048 -nodes -subj /CN=root -keyout {name}.key -out {name}.crt"
@@ -327,7 +327,7 @@ fn files_that_openssl_makes_are_taken() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn an_authority_that_has_expired_vouches_for_nobody() {
+fn client_certificates_from_an_expired_ca_are_rejected() {
     let made = Certificates::new();
     fs::write(made.path("ca.ext"), "basicConstraints=CA:TRUE").unwrap();
     fs::write(made.path("app.ext"), "basicConstraints=CA:FALSE").unwrap();
@@ -398,7 +398,7 @@ fn an_authority_that_has_expired_vouches_for_nobody() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
+fn a_trusted_non_ca_certificate_is_accepted_but_cannot_sign_others() {
     let made = Certificates::new();
     made.openssl("req -new -key app.key -subj /CN=pinned -out pinned.csr");
     made.openssl("req -new -key node.key -subj /CN=admin -out admin.csr");
@@ -447,7 +447,7 @@ fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
     }
 }
 
-/// Has OpenSSL make `NAME.key`, and `NAME.crt` with the chain of its issuer. Extensions are separated by blanks.
+/// Creates `NAME.key` and `NAME.crt`, including the issuer's chain, with OpenSSL. `extensions` is space-separated.
 fn issue(made: &Certificates, [name, issuer, key, hash, extensions]: [&str; 5]) {
     let curve = if key.starts_with("rsa") {
         ""
@@ -547,7 +547,7 @@ fn unusual_client_certificates_are_accepted_or_refused_with_their_cause() {
         assert!(!is_served(&made, port, "tls1_3"), "{cause}");
         eventually(cause, || node.log().contains(cause));
     }
-    // Authorities with the trusted names and other keys.
+    // Regenerate the CAs with the same names but new, untrusted keys.
     make_roots();
     for issuer in &roots[..3] {
         issue(&made, ["client", issuer, "P-256", "sha512", CA]);
@@ -556,7 +556,7 @@ fn unusual_client_certificates_are_accepted_or_refused_with_their_cause() {
 }
 
 #[test]
-fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
+fn a_tls_client_is_redirected_to_a_tls_port_at_shutdown() {
     let certificates = Certificates::new();
     let ports = Mutex::new(Vec::new());
     let cluster = Cluster::placed(2, &[], |node| {
@@ -577,7 +577,7 @@ fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
 }
 
 #[test]
-fn redis_rs_connects_as_a_user_with_and_without_a_certificate_plain_and_as_a_cluster() {
+fn redis_rs_connects_over_tls_in_standalone_and_cluster_mode() {
     let certificates = Certificates::new();
     let ports = Mutex::new([0; 2]);
     let words = [

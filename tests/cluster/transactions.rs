@@ -1,4 +1,4 @@
-//! Transactions on several nodes: forwarded, watched across nodes, whole or not at all when a coordinator dies.
+//! Transactions in a cluster: forwarding, `WATCH` across nodes, and atomicity when a coordinator dies.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::scope;
@@ -12,7 +12,7 @@ fn say_all(wire: &mut Wire, lines: &[&str]) -> Value {
     lines.iter().map(|line| wire.say(line)).last().unwrap()
 }
 
-/// The number of the node that coordinates a key.
+/// Returns the index of the node that coordinates `key`.
 pub(super) fn coordinator_of(cluster: &Cluster, key: &str) -> usize {
     let name = coordinator(&cluster.nodes[0].wire().say(&format!("DYNAMO.WHERE {key}"))).unwrap();
     cluster
@@ -23,7 +23,7 @@ pub(super) fn coordinator_of(cluster: &Cluster, key: &str) -> usize {
 }
 
 #[test]
-fn a_transaction_sent_to_any_node_is_done_as_one() {
+fn a_transaction_succeeds_through_any_node() {
     let cluster = Cluster::of(3, &[]);
     for (at, node) in cluster.nodes.iter().enumerate() {
         let mut wire = node.wire();
@@ -51,7 +51,7 @@ fn a_transaction_sent_to_any_node_is_done_as_one() {
 }
 
 #[test]
-fn a_transaction_within_a_slot_stays_isolated_when_it_copies() {
+fn a_single_slot_transaction_with_copy_is_isolated() {
     let cluster = Cluster::of(3, &[]);
     let lines = [
         "MULTI",
@@ -99,7 +99,7 @@ fn a_watched_key_that_changed_through_another_node_stops_the_transaction() {
 }
 
 #[test]
-fn a_watched_collection_of_which_another_client_changed_one_element_stops_the_transaction() {
+fn changing_one_element_of_a_watched_collection_aborts_the_transaction() {
     let cluster = Cluster::of(3, &[]);
     let changes = [
         ("HSET {k}h f 1 g 1", "HSET {k}h new 1", "{k}h"),
@@ -196,10 +196,9 @@ fn readers_never_see_half_of_a_transaction_of_one_slot() {
     });
 }
 
-/// The coordinator is killed again and again while transactions run; what is there afterwards is
-/// whole.
+/// Kills the coordinator while transactions repeatedly write three keys, which must remain equal.
 #[test]
-fn a_coordinator_that_dies_leaves_all_of_a_transaction_or_nothing() {
+fn a_transaction_stays_atomic_when_its_coordinator_is_killed() {
     let mut cluster = Cluster::of(3, &[]);
     for round in 0..3 {
         let tag = format!("{{r{round}}}");
@@ -311,9 +310,9 @@ fn a_flush_and_what_follows_it_in_a_pipeline_keep_their_order() {
     }
 }
 
-/// What many clients call a pipeline is a transaction of keys of all slots: it must not take a round trip for each.
+/// Many client libraries wrap pipelines in `MULTI`, so transactions over many slots are common.
 #[test]
-fn a_transaction_of_many_slots_waits_for_them_side_by_side_and_keeps_the_order_of_each_key() {
+fn a_transaction_over_many_slots_preserves_command_order_per_key() {
     let cluster = Cluster::of(3, &[]);
     for node in &cluster.nodes {
         let mut wire = node.wire();

@@ -68,7 +68,7 @@ fn a_node_without_a_port_serves_its_socket_also_after_it_was_killed() {
 }
 
 #[test]
-fn a_file_or_another_servers_socket_is_left_alone() {
+fn an_existing_file_or_live_socket_at_the_socket_path_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let [file, socket, nowhere] = ["file", "socket", "no/socket"].map(|name| dir.path().join(name));
     fs::write(&file, "text").unwrap();

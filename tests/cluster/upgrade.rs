@@ -1,5 +1,5 @@
-//! Upgrades: a node works with one of 0.2.0 and with one of the next version, and refuses one of 0.1.0. The other node is
-//! played here, on the wire.
+//! A node interoperates with peers of 0.2.0 and of the next version, and refuses peers of 0.1.0. The peer is a mock that speaks
+//! the wire protocol.
 //!
 //! `REDYNAMO_FORMER=path` names a real build of 0.2.0, from which a cluster is upgraded under load.
 
@@ -24,11 +24,11 @@ use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
 use super::wire::Value;
 
-/// Another program, as its neighbours see it.
+/// The protocol version and features that a mock peer announces.
 struct Program {
     version: u16,
     features: u64,
-    /// What it says of itself besides.
+    /// Extra handshake bytes, as a future version might send.
     more: &'static [u8],
 }
 
@@ -43,7 +43,7 @@ const V0_2_0: Program = Program {
     ..V0_1_0
 };
 
-/// The id of the node that is played.
+/// The node id of the mock peer.
 const OTHER: NodeId = NodeId(7);
 
 const ADVICE: &str = "node other runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, \
@@ -76,7 +76,7 @@ impl Line {
         self.say(0, &body);
     }
 
-    /// What comes next; none when the other side has ended the connection.
+    /// Reads the next frame, or returns `None` if the connection has closed.
     fn hear(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = take_frame(&mut self.input).unwrap() {
@@ -98,7 +98,7 @@ fn secret() -> LinkSecret {
 }
 
 impl Program {
-    /// How its node introduces itself: in bytes, since it may say more than is understood here.
+    /// Encodes the mock peer's hello message manually, so that it can include unknown fields.
     fn hello(&self, port: u16, cluster: Option<ClusterId>, seeks: &str) -> Vec<u8> {
         let member = Member {
             id: OTHER,
@@ -136,7 +136,7 @@ impl Program {
         [&all[..at], &longer, &all[at + own.len()..]].concat()
     }
 
-    /// Joins the cluster of the node that listens for others on `port`.
+    /// Joins the cluster through the peer port `port`.
     fn join(&self, port: u16, own_port: u16) -> Membership {
         let HandshakeStep::Welcome {
             membership, sender, ..
@@ -148,7 +148,7 @@ impl Program {
         membership
     }
 
-    /// The last step of a handshake with the node on `port`, where the member called `seeks` is expected.
+    /// Performs a handshake that expects the member named `seeks` on `port`, and returns its last message.
     fn dial(
         &self,
         port: u16,
@@ -172,7 +172,7 @@ impl Program {
     }
 }
 
-/// Takes the next connection through the handshake, and welcomes it with these members.
+/// Accepts the next connection, and completes the handshake by sending `membership`.
 fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
     loop {
         let mut line = Line::over(listener.accept().unwrap().0);
@@ -194,7 +194,7 @@ fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
     }
 }
 
-/// How a node of 0.2.0 with this id describes itself, as far as a dialler reads it.
+/// Returns a minimal response to `Describe` from a 0.2.0 node with this id.
 fn description(id: NodeId) -> Response {
     let itself = Reply::map([
         ("id", Reply::bulk(id.to_string())),
@@ -207,7 +207,7 @@ fn description(id: NodeId) -> Response {
     }
 }
 
-/// Takes the node's connections, and answers as one that owns what it is told; hands on the deltas that it is sent.
+/// Acts as a replica that acknowledges all deltas, and sends those of database 0 to the channel `told`.
 fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) {
     loop {
         let mut line = welcome(listener, membership);
@@ -243,7 +243,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
     }
 }
 
-/// A node that the played one has joined, the port at which that one is dialled, and the members.
+/// Starts a node and joins a mock peer to it. Returns the node, the mock's listener and the membership.
 fn joined_by(program: &Program, place: &Path) -> (Node, TcpListener, Membership) {
     let mut node = Node::new(place, "node", &["--partitions", "16"]);
     node.serve();
@@ -253,7 +253,7 @@ fn joined_by(program: &Program, place: &Path) -> (Node, TcpListener, Membership)
     (node, listener, membership)
 }
 
-/// The first delta that such a node is sent of a command that wrote one key twice.
+/// Returns the first delta that a mock peer receives for a transaction that writes one key twice.
 fn told_to(program: &Program) -> Bytes {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, membership) = joined_by(program, dir.path());
@@ -280,10 +280,10 @@ fn told_to(program: &Program) -> Bytes {
 }
 
 #[test]
-fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
+fn peers_of_the_previous_and_next_version_can_join_and_receive_writes() {
     let next = Program {
         version: VERSION + 1,
-        // The peer of this test takes no steps.
+        // The mock does not implement the atomic commit protocol (`STEPS`).
         features: !redynamo::cluster::STEPS,
         more: b"more",
     };
@@ -298,7 +298,7 @@ fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
 }
 
 #[test]
-fn a_link_with_a_node_of_0_2_0_is_made_only_to_the_member_that_was_dialled() {
+fn links_with_a_0_2_0_peer_verify_the_member_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
     let mut line = welcome(&listener, &membership);
@@ -334,7 +334,7 @@ fn json_and_bloom_filters_are_refused_while_a_node_of_0_2_0_is_a_member() {
         "EVAL redis.call('BF.ADD',KEYS[1],1) 1 k",
         "EVAL redis.call('JSON.SET',KEYS[1],'$',1) 1 k",
     ] {
-        // Until the two are linked, a script finds no quorum.
+        // Scripts fail with a quorum error until the link to the mock peer is up.
         eventually(line, || {
             let reply = wire.say(line);
             assert!(reply.is_error(), "{line}");
@@ -357,7 +357,7 @@ fn info_names_the_version_the_commit_and_the_data_format() {
 }
 
 #[test]
-fn a_dialler_of_0_1_0_is_refused_with_advice() {
+fn an_incoming_link_from_a_0_1_0_peer_is_refused_with_upgrade_advice() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _listener, membership) = joined_by(&V0_2_0, dir.path());
     for cluster in [None, Some(membership.cluster)] {
@@ -374,7 +374,7 @@ fn a_dialler_of_0_1_0_is_refused_with_advice() {
 }
 
 #[test]
-fn an_acceptor_of_0_1_0_is_refused_with_advice() {
+fn an_outgoing_link_to_a_0_1_0_peer_is_closed_with_upgrade_advice() {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, mut membership) = joined_by(&V0_2_0, dir.path());
     membership.members.get_mut(&OTHER).unwrap().features = V0_1_0.features;
@@ -396,7 +396,7 @@ fn an_acceptor_of_0_1_0_is_refused_with_advice() {
     ));
 }
 
-/// Changes the members that a stopped node has stored into those that 0.1.0 would have left.
+/// Rewrites a stopped node's stored membership as if all members ran 0.1.0.
 fn store_members_of_0_1_0(node: &Node) {
     let store = DiskStore::open(&node.dir, DiskOptions::default()).unwrap();
     let stored = store.get(Space::Node, MEMBERSHIP_KEY).unwrap().unwrap();
@@ -409,14 +409,14 @@ fn store_members_of_0_1_0(node: &Node) {
 }
 
 #[test]
-fn a_cluster_that_was_stopped_as_0_1_0_starts_whole_on_this_version() {
+fn a_fully_stopped_0_1_0_cluster_restarts_on_this_version() {
     let mut cluster = Cluster::of(3, &["--partitions", "16"]);
     assert_eq!(cluster.nodes[0].wire().say("SET k v"), "OK".into());
     for node in &mut cluster.nodes {
         assert_eq!(node.terminate().code(), Some(0));
         store_members_of_0_1_0(node);
     }
-    // The first two have to link and to serve while their record of the third is still that of 0.1.0.
+    // Two nodes must connect and serve while they still record the third as running 0.1.0.
     for node in &mut cluster.nodes[..2] {
         node.serve();
     }
@@ -441,7 +441,7 @@ mod long {
     use super::super::wire::{Wire, request};
     use super::*;
 
-    /// Writes rounds of a string, a member and an increment until `is_over`; answers for each round which were acknowledged.
+    /// Repeats `SET`, `SADD` and `INCR` until `is_over` is set. Returns which writes of each round were acknowledged.
     fn write_rounds(port: u16, (rounds, is_over): (&AtomicUsize, &AtomicBool)) -> Vec<[bool; 3]> {
         let mut acknowledged = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
@@ -464,8 +464,8 @@ mod long {
         acknowledged
     }
 
-    /// Writes large values through each node, patches them through the next, and reads them from all owners through the third.
-    /// So loans and patches pass between the versions in both directions.
+    /// Writes, edits and reads large values through different nodes, so that chunked transfers and patches pass between versions
+    /// in both directions.
     fn exchange_large_values(cluster: &Cluster, round: usize) {
         let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
         for at in 0..6 {
@@ -482,7 +482,7 @@ mod long {
         }
     }
 
-    /// Checks that `doctor` names the builds while they differ, whichever node it asks first.
+    /// Checks that `doctor`, run against any node, lists the versions while they differ.
     fn check_builds(cluster: &Cluster, upgraded: usize) {
         let names: Vec<&str> = cluster.nodes.iter().map(|it| &it.name[..]).collect();
         let (new, old) = names.split_at(upgraded);
@@ -516,7 +516,7 @@ mod long {
         let (ports, rounds, is_over) =
             (cluster.ports(), AtomicUsize::new(0), AtomicBool::new(false));
         let go_on = || {
-            // In steps, each with its own time limit, so that a slow machine is not taken for a stalled cluster.
+            // Wait in increments with separate timeouts, so that a slow machine is not mistaken for a stalled cluster.
             for _ in 0..10 {
                 let enough = rounds.load(Ordering::Relaxed) + 100;
                 eventually("writes go on", || rounds.load(Ordering::Relaxed) > enough);

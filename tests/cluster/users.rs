@@ -1,11 +1,11 @@
-//! ACL users belong to the cluster: they hold on every node, in scripts that run elsewhere, and across restarts.
+//! ACL users are cluster-wide: they apply on every node, in forwarded scripts, and across restarts.
 
 use std::fs;
 
 use super::process::{Cluster, Node, eventually, program};
 use super::wire::{Value, Wire, request};
 
-/// Says each line, and expects `OK`.
+/// Runs each command, and asserts that it returns `OK`.
 pub fn ok(wire: &mut Wire, lines: &[&str]) {
     lines
         .iter()
@@ -17,14 +17,14 @@ fn login(node: &Node, user_and_password: &str) -> Option<Wire> {
     (wire.say(&format!("AUTH {user_and_password}")) == "OK".into()).then_some(wire)
 }
 
-/// Whether the node closes a connection that has sent nothing more.
+/// Returns whether the node closes the connection before the read times out.
 pub fn is_closed(wire: &mut Wire) -> bool {
     wire.read()
         .is_err_and(|error| error.kind() != std::io::ErrorKind::WouldBlock)
 }
 
 #[test]
-fn a_change_holds_on_all_nodes_when_it_is_answered_also_for_clients_that_wait_or_listen() {
+fn an_acl_change_applies_at_once_on_all_nodes_even_to_blocked_clients() {
     let cluster = Cluster::of(3, &["--peer-timeout-ms", "10000"]);
     let mut admin = cluster.nodes[0].wire();
     ok(&mut admin, &["ACL SETUSER app on >pw ~app:* &news +@all"]);
@@ -86,7 +86,7 @@ fn scripts_have_their_users_rights_wherever_they_run() {
             "{reply:?}"
         )
     };
-    // Each node coordinates some of these slots.
+    // Use many slots, so that some scripts are forwarded to another node.
     for tag in 0..20 {
         let own = format!("app{{{tag}}}");
         let beside = format!("secret{{{tag}}}");
@@ -130,7 +130,7 @@ fn scripts_have_their_users_rights_wherever_they_run() {
 }
 
 #[test]
-fn a_transaction_is_checked_in_the_databases_that_it_selects() {
+fn acl_checks_follow_select_inside_a_transaction() {
     let cluster = Cluster::of(1, &[]);
     ok(
         &mut cluster.nodes[0].wire(),
@@ -157,7 +157,7 @@ fn a_node_that_returns_or_joins_has_the_users_before_it_serves() {
     );
     cluster.nodes.iter_mut().for_each(Node::kill);
 
-    // This client comes while the node cannot know that there is a password.
+    // These clients connect before the joining node has learned the cluster's password.
     let dir = tempfile::tempdir().unwrap();
     let seed = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
     let mut joiner = Node::new(
@@ -198,7 +198,7 @@ fn a_node_that_returns_or_joins_has_the_users_before_it_serves() {
 }
 
 #[test]
-fn an_edited_file_changes_users_and_an_old_one_undoes_nothing() {
+fn a_restart_applies_only_the_edited_lines_of_the_acl_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");
     fs::write(&file, "user a on >1\nuser b on >1\nuser c on >1\n").unwrap();
@@ -233,7 +233,7 @@ fn an_edited_file_changes_users_and_an_old_one_undoes_nothing() {
 }
 
 #[test]
-fn a_start_without_the_file_removes_and_opens_nothing_and_its_return_undoes_nothing() {
+fn restarting_without_and_then_with_the_acl_file_leaves_users_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (file, empty) = (dir.path().join("users.acl"), dir.path().join("empty.acl"));
     fs::write(&file, "user default off\nuser app on >1 ~* +@all\n").unwrap();
@@ -264,7 +264,7 @@ fn a_start_without_the_file_removes_and_opens_nothing_and_its_return_undoes_noth
 }
 
 #[test]
-fn a_start_without_the_default_for_channels_edits_no_line() {
+fn restarting_without_acl_pubsub_default_leaves_users_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let lines = ["--user", "app on >old +@all", "--user", "gone on >old"];
     let mut node = Node::new(dir.path(), "node", &lines);
@@ -302,10 +302,10 @@ fn a_start_without_the_default_for_channels_edits_no_line() {
 }
 
 #[test]
-fn a_node_that_starts_without_its_password_says_so() {
+fn a_node_warns_when_it_restarts_without_its_previous_password() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
-    // NOAUTH comes before the store is open.
+    // `serve` returns on the first `NOAUTH` reply, which can precede the end of startup.
     node.serve();
     eventually("it has started", || node.log().contains("Ready to accept"));
     node.terminate();
@@ -315,7 +315,7 @@ fn a_node_that_starts_without_its_password_says_so() {
 }
 
 #[test]
-fn a_password_that_returns_after_a_start_without_it_undoes_no_change() {
+fn removing_and_restoring_requirepass_does_not_revert_an_acl_password_change() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
     let mut admin = login(node.serve(), "default old").unwrap();
@@ -331,7 +331,7 @@ fn a_password_that_returns_after_a_start_without_it_undoes_no_change() {
 }
 
 #[test]
-fn requirepass_is_of_one_node_and_no_other_node_takes_it_away() {
+fn requirepass_is_per_node_and_survives_acl_changes_on_other_nodes() {
     let cluster = Cluster::of(2, &[]);
     ok(
         &mut cluster.nodes[1].wire(),

@@ -5,7 +5,7 @@ use super::process::{Cluster, eventually};
 use super::wire::Value;
 
 #[test]
-fn a_removal_is_waited_for_although_its_coordinator_has_written_nothing_else() {
+fn wait_counts_replicas_when_a_new_coordinator_has_only_removed_elements() {
     let mut cluster = Cluster::of(3, &[]);
     let key = key_of(&cluster, 0);
     let push = format!("DYNAMO.WITH W 3 RPUSH {key}{}", " a".repeat(50));
@@ -20,10 +20,10 @@ fn a_removal_is_waited_for_although_its_coordinator_has_written_nothing_else() {
 }
 
 #[test]
-fn the_partition_with_the_fewest_copies_counts() {
+fn wait_returns_the_lowest_replica_count_among_the_written_partitions() {
     let mut cluster = Cluster::of(4, &[]);
     let mut wire = cluster.nodes[0].wire();
-    // A key of which the last node is an owner, and one of which it is not.
+    // Find one key that the last node owns, and one that it does not.
     let last = cluster.nodes[3].wire().say("CONFIG GET node-name").items()[1].clone();
     let [short, whole] = ["owner", "stand-in"].map(|role| {
         let has_role =

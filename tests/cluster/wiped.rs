@@ -1,4 +1,4 @@
-//! A node that lost its directory comes back in its own place, and gets from the others what it had.
+//! A node that lost its data directory rejoins as the same member, and recovers its data from its peers.
 
 use std::fs::remove_dir_all;
 use std::thread::sleep;
@@ -30,7 +30,7 @@ fn id_of(wire: &mut Wire, name: &str) -> String {
         .text()
 }
 
-/// Kills a node, takes its directory away and starts it again; it knows only which node to join.
+/// Kills a node, deletes its data directory, and restarts it with only a `--join` address.
 fn wipe(cluster: &mut Cluster, at: usize) {
     let seed = format!(
         "127.0.0.1:{}",
@@ -85,7 +85,7 @@ fn nodes_that_lose_their_directories_one_by_one_lose_nothing() {
     }
 }
 
-/// Waits until all owners of all keys hold the same, and something.
+/// Waits until all owners of every key hold the same non-empty set of versions.
 fn wait_until_equal(cluster: &Cluster) {
     let began = Instant::now();
     let mut wire = cluster.nodes[0].wire();
@@ -105,9 +105,9 @@ fn wait_until_equal(cluster: &Cluster) {
     }
 }
 
-/// Only a fresh answer proves the member live: it may just have restarted at another address.
+/// The liveness check needs a fresh reply, because the member may just have restarted at another address.
 #[test]
-fn the_place_of_a_live_member_is_not_given_away() {
+fn a_new_node_cannot_take_the_name_of_a_live_member() {
     let mut cluster = Cluster::of(3, &[]);
     set(&mut cluster.nodes[0].wire(), 0);
     let seed = format!("127.0.0.1:{}", cluster.nodes[0].peer_port);
@@ -120,7 +120,7 @@ fn the_place_of_a_live_member_is_not_given_away() {
         twin.log()
     );
     cluster.wait_until_whole();
-    // The twin takes the place as soon as it is free, and the original is refused when it returns.
+    // Once the original dies, the node with the same name replaces it, and the original cannot rejoin.
     cluster.nodes[1].kill();
     twin.wait_until_it_answers();
     let status = cluster.nodes[1].start().wait_for_the_end();

@@ -1,4 +1,4 @@
-//! What nodes say of where keys lie.
+//! Parses `DYNAMO.WHERE` replies, which describe a key's replicas.
 
 use super::wire::{Value, Wire};
 
@@ -36,7 +36,7 @@ fn is_true(value: &Value) -> bool {
     *value == Value::Int(1) || *value == Value::from("t")
 }
 
-/// What each owner of a key holds of it: dots, in order; none of an owner that does not answer.
+/// Returns each owner's sorted version ids (dots) for a key, or `None` for an unreachable owner.
 pub fn holdings(place: &Value) -> Vec<Option<Vec<String>>> {
     let owners = place
         .field("nodes")

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Mutex;
 
-/// Ports that this program has given out.
+/// Ports already allocated by this process.
 static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Ports that nobody listens on, below those that the system takes for outgoing connections: a node that is down for a
-/// moment must find its ports free when it returns.
+/// Returns unused ports below the ephemeral range, so that they stay free while a node restarts.
 pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
     let mut given = GIVEN
         .lock()

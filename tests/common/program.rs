@@ -1,11 +1,11 @@
-//! The program as a command.
+//! Builds commands that run the `redynamo` binary.
 
 use std::process::Command;
 
 /// The settings that the nodes of all tests start from.
 const DEFAULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/common/defaults.conf");
 
-/// The program, with the settings of tests. `REDYNAMO=path` tests another build.
+/// Returns a command for the binary with the test defaults. `REDYNAMO=path` selects another build.
 pub fn program() -> Command {
     with_test_settings(Command::new(
         std::env::var("REDYNAMO")
@@ -14,14 +14,14 @@ pub fn program() -> Command {
     ))
 }
 
-/// Replaces the settings that a command inherits by those of tests.
+/// Replaces inherited settings with the test defaults.
 pub fn with_test_settings(command: Command) -> Command {
     let mut command = without_settings(command);
     command.env("REDYNAMO_DEFAULTS", DEFAULTS);
     command
 }
 
-/// Takes settings out of what a command inherits, and keeps it from using the machine's cloud credentials or proxies.
+/// Removes inherited settings, cloud credentials and proxies from a command's environment, and disables the EC2 metadata service.
 pub fn without_settings(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         let upper = name.to_string_lossy().to_ascii_uppercase();

@@ -1,13 +1,13 @@
-//! A client's connection, as plain as can be: requests are bytes, replies are values.
+//! A minimal blocking RESP client.
 
 use std::io::{BufRead, BufReader, Error, ErrorKind, Read, Result, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// A reply that does not come in this time is a failure, not a hang.
+/// The socket timeout, which turns a hang into a test failure.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A reply of RESP2 or RESP3. What differs between the two only in its mark is the same here.
+/// A RESP2 or RESP3 reply. Equivalent types of the two protocols share a variant.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     Nil,
@@ -15,7 +15,7 @@ pub enum Value {
     /// A simple or bulk string, a double, a boolean, a big number.
     Text(Vec<u8>),
     Error(String),
-    /// Of a map: keys and values in turn.
+    /// An array, set or push message, or a map as alternating keys and values.
     Many(Vec<Value>),
 }
 
@@ -54,7 +54,7 @@ impl Value {
         matches!(self, Value::Error(_))
     }
 
-    /// The value of a map's key.
+    /// Returns the value for `name` in a map reply. Panics if it is missing.
     pub fn field(&self, name: &str) -> &Value {
         let pairs = self.items().chunks_exact(2);
         let found = pairs
@@ -71,7 +71,7 @@ impl From<&str> for Value {
     }
 }
 
-/// A connection.
+/// A client connection that speaks RESP.
 pub struct Wire<S = TcpStream> {
     stream: BufReader<S>,
 }
@@ -81,7 +81,7 @@ impl Wire {
         Wire::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, TIMEOUT)
     }
 
-    /// A connection to anywhere that waits no longer than `timeout` for anything.
+    /// Connects to `address`, using `timeout` for connecting, reading and writing.
     pub fn dial(address: SocketAddr, timeout: Duration) -> Result<Wire> {
         Wire::over(TcpStream::connect_timeout(&address, timeout)?, timeout)
     }
@@ -93,7 +93,7 @@ impl Wire {
         Ok(Wire::new(stream))
     }
 
-    /// A connection to a node that is there.
+    /// Connects to a loopback port. Panics on failure.
     pub fn to(port: u16) -> Wire {
         Wire::open(port).unwrap_or_else(|error| panic!("port {port}: {error}"))
     }
@@ -111,7 +111,7 @@ impl<S: Read + Write> Wire<S> {
         }
     }
 
-    /// One command, one reply.
+    /// Sends a command and returns its reply. Panics on I/O errors.
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Value {
         self.try_call(args).unwrap_or_else(|error| {
             let shown: Vec<_> = args
@@ -122,7 +122,7 @@ impl<S: Read + Write> Wire<S> {
         })
     }
 
-    /// A command of words without spaces.
+    /// Splits `line` at whitespace, sends it as a command, and returns the reply.
     pub fn say(&mut self, line: &str) -> Value {
         self.call(&line.split_whitespace().collect::<Vec<_>>())
     }
@@ -132,7 +132,7 @@ impl<S: Read + Write> Wire<S> {
         self.read()
     }
 
-    /// Many commands in one write, all their replies.
+    /// Sends all requests in one write, and returns their replies.
     pub fn pipeline(&mut self, requests: &[Vec<u8>]) -> Vec<Value> {
         self.send(&requests.concat()).unwrap();
         requests.iter().map(|_| self.read().unwrap()).collect()
@@ -142,7 +142,7 @@ impl<S: Read + Write> Wire<S> {
         self.stream.get_mut().write_all(bytes)
     }
 
-    /// The next reply.
+    /// Reads the next reply.
     pub fn read(&mut self) -> Result<Value> {
         let mut line = Vec::new();
         self.stream.read_until(b'\n', &mut line)?;
@@ -191,7 +191,7 @@ impl<S: Read + Write> Wire<S> {
     }
 }
 
-/// A request's bytes.
+/// Encodes a command as a RESP array.
 pub fn request<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {

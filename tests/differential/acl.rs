@@ -1,5 +1,5 @@
-//! `ACL`, beside Redis. Its texts change from version to version, so `acl.txt` holds what Redis 7.2 answers: the program is
-//! always compared with that, and so is a redis-server of that version, whose answers `REDYNAMO_RECORD=1` writes there.
+//! Compares `ACL` with Redis. Its replies vary between versions, so `acl.txt` records those of Redis 7.2. `REDYNAMO_RECORD=1`
+//! rewrites the file from a redis-server of that version.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::wire::Frame;
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/differential/acl.txt");
 
-/// The dialogue with this server's answers. `name> command` is sent on the connection of that name.
+/// Replays `dialogue` and returns it with this server's replies. `name> command` is sent on the connection of that name.
 fn replay(server: &Server, dialogue: &str) -> String {
     let mut connections = BTreeMap::new();
     let mut replayed = String::new();
@@ -31,7 +31,7 @@ fn replay(server: &Server, dialogue: &str) -> String {
             .entry(name)
             .or_insert_with(|| server.connect(protocol));
         let reply = match connection.try_call(&words(command)) {
-            // What follows in an entry are times and addresses.
+            // Cut `ACL LOG` entries off at `age-seconds`: the times and addresses that follow vary.
             Ok(reply) => String::from_utf8_lossy(&reply)
                 .split("age-seconds")
                 .next()
@@ -45,7 +45,7 @@ fn replay(server: &Server, dialogue: &str) -> String {
 }
 
 #[test]
-fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
+fn acl_replies_match_redis_7_2_byte_for_byte() {
     let mut dialogue = std::fs::read_to_string(PATH).unwrap();
     if std::env::var_os("REDYNAMO_RECORD").is_some() {
         let redis = Server::redis();
@@ -65,7 +65,8 @@ fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
     assert!(differing.is_empty(), "{differing:#?}");
 }
 
-/// What `ACL DRYRUN` says, without what differs between Redis 7.0 and 7.2: how the user is named, and a key after a zero byte.
+/// Normalizes an `ACL DRYRUN` reply by removing the parts that differ between Redis 7.0 and 7.2: the user's name, and the rest of
+/// a key after a zero byte.
 fn verdict(reply: &Bytes) -> String {
     let said = Frame::parse(reply)
         .text()
@@ -79,10 +80,10 @@ fn verdict(reply: &Bytes) -> String {
     }
 }
 
-/// Which keys a command names, and whether it reads or writes each, for any options.
+/// Checks, with random options, which arguments count as keys and whether each needs read or write permission.
 #[test]
 #[ignore = "needs redis-server"]
-fn calls_need_the_rights_that_they_need_in_redis() {
+fn commands_require_the_same_acl_permissions_as_in_redis() {
     let redis = Server::redis();
     let ours = Server::ours();
     let [mut real, mut own] = [&redis, &ours].map(|server| server.connect(Protocol::Resp2));
@@ -104,8 +105,8 @@ fn calls_need_the_rights_that_they_need_in_redis() {
     for seed in 0..10_000 {
         caller.begin(seed);
         let call = caller.call();
-        // Of a call that cannot run it does not matter what is taken for its keys.
-        // And Redis finds no key in a PFMERGE without sources, and does not take `%R~*` to fit the empty key.
+        // Skip invalid commands, whose keys do not matter, and two quirks of Redis: it finds no key in a PFMERGE without sources,
+        // and `%R~*` does not match the empty key.
         if real.call(&call).starts_with(b"-")
             || (call[0] == "pfmerge" && call.len() == 2)
             || call.iter().any(Bytes::is_empty)

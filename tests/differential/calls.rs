@@ -1,8 +1,8 @@
-//! Calls made up from the tables' own syntax: any options of any command together, with values that mean something to it,
-//! and now and then a word too many, too few or out of place.
+//! Generates random commands from the syntax in the command tables, with any combination of options and plausible values. Some
+//! have an extra, missing or wrong argument.
 //!
-//! Left out is what Redis itself answers now so and now otherwise: ids and cursors that it makes up, a random member that
-//! is taken away, ranges by name where scores differ, timeouts that would be waited for.
+//! The generator avoids blocking, and commands whose reply in Redis is not deterministic: generated ids and cursors, removal of a
+//! random member, and lexicographic ranges over unequal scores.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use redynamo::commands::{all, resolve};
 
 use super::newer::OPTIONS;
 
-/// Commands that are not called, and why.
+/// Commands that are never generated, each with the reason.
 const LEFT_OUT: &[(&str, &str)] = &[
     ("SCAN", "walks all keys, in an order of its own"),
     ("KEYS", "walks all keys"),
@@ -40,8 +40,8 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("OBJECT|FREQ", "is about time"),
 ];
 
-/// Kinds of keys: what stands for each in a name, and whose they are. Sorted sets in which all have one score (`y`) are for
-/// ranges by name: of others Redis returns what its skip list happens to lead to.
+/// The letter that marks each type of key in key names, and its command group. Lexicographic ranges use extra sorted sets (`y`)
+/// with equal scores, since Redis' reply otherwise depends on the shape of its skip list.
 const KEYS: &[(char, &str)] = &[
     ('s', "string"),
     ('b', "bitmap"),
@@ -94,31 +94,31 @@ const IDS: &[&str] = &[
     "0", "0-1", "1-1", "2", "2-7", "3-0", "4", "5-5", "8", "13", "21", "34-1", "55",
 ];
 
-/// Draws calls; all of a sequence from the same few keys.
+/// Generates sequences of random commands. Each sequence uses a few keys of its own.
 pub struct Caller {
     rng: Rng,
     specs: Vec<(&'static Spec, Vec<Argument>)>,
-    /// What every key begins with.
+    /// The prefix of all keys of the current sequence.
     begin: String,
-    /// How often what may be repeated is repeated, where something before has said so.
+    /// The number of repetitions of the next variadic argument, if a count such as `numkeys` has fixed it.
     times: Option<usize>,
-    /// Calls that belong together.
+    /// Generated commands that have not been returned yet.
     next: VecDeque<Vec<Bytes>>,
-    /// How many times to live the sequence has.
+    /// The number of TTLs generated in this sequence.
     lives: i64,
 }
 
-/// What times to live lie around, and are apart at least, in seconds.
+/// The centre of the generated TTLs and their minimum spacing, in seconds.
 const LIFE: i64 = 1_000_000;
 const APART: i64 = 1_000;
 
 impl Caller {
-    /// One that draws from what `knows` knows, with the options of Redis 7.
+    /// Creates a generator for the commands that `knows` accepts, with the options of Redis 7.
     pub fn new(knows: impl FnMut(&str) -> bool) -> Caller {
         Caller::without(OPTIONS, knows)
     }
 
-    /// One that uses none of these words without a value, nor any choice that begins with one.
+    /// Creates a generator that omits the flags listed in `options`, and any alternative that begins with one.
     pub fn without(options: &[&str], mut knows: impl FnMut(&str) -> bool) -> Caller {
         let called = |spec: &&'static Spec| {
             let of_data = matches!(spec.run, Handler::Read(_) | Handler::Write(_))
@@ -142,7 +142,7 @@ impl Caller {
         }
     }
 
-    /// Begins the sequence of a seed. The keys of every other one lie in one slot.
+    /// Starts the sequence for `seed`. With an even seed, all keys hash to one slot.
     pub fn begin(&mut self, seed: u64) {
         (self.rng, self.next, self.lives) = (Rng::new(seed), VecDeque::new(), 0);
         self.begin = if seed.is_multiple_of(2) {
@@ -152,7 +152,8 @@ impl Caller {
         };
     }
 
-    /// A call. From Redis 7.2 on a consumer is there as soon as it asks for something: so it is made before.
+    /// Returns the next command. Stream consumers are created explicitly first, since only Redis 7.2 and later always create them
+    /// on first use.
     pub fn call(&mut self) -> Vec<Bytes> {
         if self.next.is_empty() {
             let call: Vec<Bytes> = self.draw().into_iter().map(Bytes::from).collect();
@@ -182,7 +183,7 @@ impl Caller {
             .for_each(|argument| self.put(spec, argument, &mut words));
         self.bound(spec, &mut words);
         if !is_delicate(spec) && self.rng.chance(0.04) {
-            // Any number may pass for a time to wait.
+            // A blocking command might parse a stray number as its timeout.
             let odd = if spec.waits.is_some() {
                 "x".to_owned()
             } else {
@@ -193,7 +194,7 @@ impl Caller {
         words
     }
 
-    /// Gives ranges by score or by name the bounds that they take.
+    /// Fills in suitable bounds for a score range or a lexicographic range.
     fn bound(&mut self, spec: &Spec, words: &mut [String]) {
         let has = |option: &str| words.iter().any(|word| word == option);
         let pool = if (spec.group == Group::SortedSet && spec.name.contains("LEX")) || has("BYLEX")
@@ -211,7 +212,7 @@ impl Caller {
         }
     }
 
-    /// One word is lost, doubled, or another one.
+    /// Removes, duplicates or replaces one argument.
     fn spoil(&mut self, own: usize, words: &mut Vec<String>, odd: String) {
         let at = own + self.rng.below((words.len() - own).max(1) as u64) as usize;
         match self.rng.below(3) {
@@ -247,7 +248,7 @@ impl Caller {
                 ArgumentKind::OneOf => {
                     let all = &argument.arguments;
                     let chosen = self.rng.below(all.len() as u64) as usize;
-                    // Of ids that Redis makes up no two are the same, and what `~` removes depends on how it stores them.
+                    // Avoid `*` and `~`: generated stream ids vary, and approximate trimming depends on Redis' storage layout.
                     let chosen = if matches!(all[chosen].token, Some("*" | "~")) {
                         1 - chosen
                     } else {
@@ -275,7 +276,7 @@ impl Caller {
             _ => {}
         }
         let pool = match (argument.kind, spec.group, name) {
-            // Without a star nothing is sorted, and sets have orders of their own.
+            // A BY pattern without `*` disables sorting, which would expose the unspecified order of sets.
             (ArgumentKind::Pattern, ..) if argument.token == Some("BY") => {
                 &["*", "w_*", "h*->a"][..]
             }
@@ -318,7 +319,7 @@ impl Caller {
             (_, _, "score" | "weight") => FLOATS,
             (_, _, "integer" | "lowerbound" | "upperbound") if self.rng.chance(0.15) => LARGE,
             (_, _, "lowerbound" | "upperbound") => NUMBERS,
-            // Those of "a" and "1".
+            // The digests of "a" and "1", and a malformed digest.
             (_, _, "ifdeq-digest" | "ifdne-digest") => {
                 &["e6c632b61e964e1f", "65CD25028F98F158", "e6"]
             }
@@ -350,7 +351,7 @@ impl Caller {
         self.one_of(pool)
     }
 
-    /// A key that holds what the command is about, or, seldom, any other.
+    /// Returns a key of the command's data type, or occasionally of a random type.
     fn key(&mut self, spec: &Spec) -> String {
         let own = KEYS
             .iter()
@@ -368,8 +369,7 @@ impl Caller {
         format!("{}{kind}{}", self.begin, self.rng.below(3))
     }
 
-    /// A time to live that no other of the sequence comes near: of two deadlines that are as good as equal it depends on the
-    /// moment which is the later one.
+    /// Returns a TTL far from all others in the sequence, so that the order of two deadlines does not depend on timing.
     fn life(&mut self, in_milliseconds: bool) -> String {
         self.lives += 1;
         let apart = if self.rng.chance(0.5) { APART } else { -APART };
@@ -382,7 +382,7 @@ impl Caller {
         .to_string()
     }
 
-    /// Ids that grow, mostly.
+    /// Returns a random stream entry id for XADD.
     fn new_id(&mut self) -> String {
         match self.rng.below(8) {
             0 => self.one_of(IDS),
@@ -409,7 +409,7 @@ fn pruned(arguments: Vec<Argument>, options: &[&str], are_choices: bool) -> Vec<
     arguments.into_iter().filter_map(prune).collect()
 }
 
-/// What makes the consumers that a call names, in its streams.
+/// Returns the `XGROUP CREATECONSUMER` commands for the consumers that `call` uses.
 fn consumers(call: &[Bytes]) -> Vec<Vec<Bytes>> {
     let make = |key: &Bytes, group: &Bytes, consumer: &Bytes| {
         let words = ["XGROUP", "CREATECONSUMER"].map(|word| Bytes::from_static(word.as_bytes()));
@@ -431,7 +431,7 @@ fn consumers(call: &[Bytes]) -> Vec<Vec<Bytes>> {
     }
 }
 
-/// Whether each call comes behind those that make its consumers.
+/// Returns whether each command is preceded by the commands that create its stream consumers.
 pub fn makes_consumers(calls: &[Vec<Bytes>]) -> bool {
     calls
         .iter()
@@ -439,12 +439,12 @@ pub fn makes_consumers(calls: &[Vec<Bytes>]) -> bool {
         .all(|(at, call)| calls[..at].ends_with(&consumers(call)))
 }
 
-/// Whether a call with any other word may take what is random, or give what nobody can hold.
+/// Returns whether a corrupted argument could make the command remove random members or produce a huge reply.
 fn is_delicate(spec: &Spec) -> bool {
     spec.name == "SPOP" || spec.name.contains("RAND")
 }
 
-/// Whether what may be left out is not: how much a scan returns at once is Redis' own affair, and which members are taken.
+/// Returns whether an optional argument must always be generated. Without a count, the results of scans and SPOP are unspecified.
 fn is_needed(spec: &Spec, argument: &Argument) -> bool {
     argument.name == "count" && (spec.name.ends_with("SCAN") || spec.name == "SPOP")
 }

@@ -9,12 +9,12 @@ use redynamo::resp::Protocol;
 use super::script::words;
 use super::servers::Server;
 
-/// Redis and this program with the same settings.
+/// Starts Redis and redynamo with the same settings.
 fn both(words: &[&str]) -> [Server; 2] {
     [Server::redis_with(words), Server::ours_with(words)]
 }
 
-/// Bytes that come until the server ends the connection, or resets it: then it had read nothing of what came last.
+/// Reads until the server closes the connection, or resets it because input was left unread.
 fn rest(stream: &mut TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
     match stream.read_to_end(&mut all) {
@@ -24,7 +24,7 @@ fn rest(stream: &mut TcpStream) -> Vec<u8> {
     }
 }
 
-/// As redis-py, go-redis, phpredis and others send it. The kernel holds some megabytes of it at most.
+/// redis-py, go-redis, phpredis and others send pipelines this way. The kernel buffers only a few megabytes.
 #[test]
 #[ignore = "needs redis-server"]
 fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
@@ -54,7 +54,7 @@ fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn who_leaves_more_unread_than_its_limit_is_disconnected() {
+fn a_client_over_its_output_buffer_limit_is_disconnected() {
     for server in both(&["--client-output-buffer-limit", "normal 1mb 0 0"]) {
         server
             .connect(Protocol::Resp2)
@@ -79,10 +79,10 @@ fn who_leaves_more_unread_than_its_limit_is_disconnected() {
     }
 }
 
-/// Any web page can have a browser send these to a server of its machine, with what it likes behind the first empty line.
+/// A web page can make a browser send such requests to a local server, with arbitrary commands in the body.
 #[test]
 #[ignore = "needs redis-server"]
-fn a_request_of_a_web_page_is_not_answered_and_what_is_in_it_is_not_run() {
+fn an_http_request_gets_no_reply_and_its_body_is_not_executed() {
     let web_pages = [
         "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n\r\nSET pwned yes\r\n",
         "post / HTTP/1.0\r\n\r\nSET pwned yes\r\n",
@@ -134,9 +134,9 @@ fn a_request_may_have_more_than_a_million_arguments() {
     }
 }
 
-/// Redis resets the connection there, and most clients then say no more than that.
+/// Redis resets the connection in this case, so most clients never see its error reply.
 #[test]
-fn who_is_still_writing_when_it_is_refused_reads_why() {
+fn a_client_refused_while_still_sending_can_read_the_error() {
     let strict = Server::ours_with(&["--proto-max-bulk-len", "1mb"]);
     let mut stream = strict.dial();
     stream

@@ -1,18 +1,16 @@
-//! What differs from Redis 7.0 on purpose, with the reason. A line that is listed here must differ, and as it says: so the
-//! list cannot outlive its reasons.
+//! Intentional differences from Redis 7.0, with reasons. A test fails if a listed command does not differ as described, so the
+//! list cannot go stale.
 
 use bytes::Bytes;
 use redynamo::commands::resolve;
 
 use super::wire::Frame;
 
-/// A line that is answered otherwise.
+/// A line of a test script whose reply intentionally differs from Redis'.
 pub struct Difference {
-    /// The line of a script.
     line: &'static str,
-    /// How our reply begins.
+    /// The expected prefix of redynamo's reply.
     ours: &'static str,
-    /// Why.
     why: &'static str,
 }
 
@@ -207,15 +205,14 @@ const DIFFERENCES: &[Difference] = &[
     },
 ];
 
-/// A kind of call that is answered otherwise, whatever it is about.
+/// A class of commands whose replies intentionally differ from Redis', matched by name and reply prefixes.
 struct Explained {
-    /// The command's name; empty for any.
+    /// The command name. An empty name matches every command.
     name: &'static str,
-    /// How Redis' reply begins.
+    /// The prefix of Redis' reply.
     redis: &'static str,
-    /// How ours begins.
+    /// The prefix of redynamo's reply.
     ours: &'static str,
-    /// Why.
     #[allow(dead_code, reason = "for whoever reads it")]
     why: &'static str,
 }
@@ -324,7 +321,7 @@ const EXPLAINED: &[Explained] = &[
     },
 ];
 
-/// Whether it is known that and why a call is answered otherwise.
+/// Returns whether the two replies differ in a known, intentional way.
 pub fn explains(before: &[Vec<Bytes>], args: &[Bytes], redis: &[u8], ours: &[u8]) -> bool {
     let name = resolve(args)
         .map(|spec| spec.full_name())
@@ -338,9 +335,10 @@ pub fn explains(before: &[Vec<Bytes>], args: &[Bytes], redis: &[u8], ours: &[u8]
     })
 }
 
-/// Whether two replies of `XINFO` are the same but for how far groups have come. `XINFO STREAM` is full of times.
+/// Returns whether two `XINFO` replies differ only in the progress of consumer groups. `XINFO STREAM` contains timestamps, so
+/// only its structure is compared.
 fn differ_in_progress_only(name: &str, redis: &[u8], ours: &[u8]) -> bool {
-    // Since when a consumer has got nothing is told from Redis 7.2 on.
+    // Redis reports `active-time` only since 7.2.
     let names: [&[u8]; 3] = [b"entries-read", b"lag", b"active-time"];
     let rest = |reply: &[u8]| {
         names
@@ -355,7 +353,8 @@ fn differ_in_progress_only(name: &str, redis: &[u8], ours: &[u8]) -> bool {
     }
 }
 
-/// Whether a reason can be one here: a HyperLogLog is damaged by what changes bytes of it, and keys with a tag share a slot.
+/// Returns whether the reason `why` can apply to this command. For example, a HyperLogLog is corrupt only after a command has
+/// edited its bytes, and keys with a hash tag never span slots.
 fn applies(why: &str, before: &[Vec<Bytes>], args: &[Bytes]) -> bool {
     const DAMAGES: [&str; 5] = ["APPEND", "SETRANGE", "SETBIT", "BITFIELD", "BITOP"];
     let damages = |call: &Vec<Bytes>| resolve(call).is_ok_and(|spec| DAMAGES.contains(&spec.name));
@@ -372,7 +371,7 @@ fn applies(why: &str, before: &[Vec<Bytes>], args: &[Bytes]) -> bool {
     }
 }
 
-/// The difference that a line is known for.
+/// Looks up the intentional difference for a line of a test script.
 pub fn of(line: &str) -> Option<&'static Difference> {
     DIFFERENCES
         .iter()
@@ -380,7 +379,7 @@ pub fn of(line: &str) -> Option<&'static Difference> {
 }
 
 impl Difference {
-    /// What is wrong, if the answer is not as the list says.
+    /// Returns a failure message unless the replies differ as this entry describes.
     pub fn check(&self, redis: &[u8], ours: &[u8]) -> Option<String> {
         let as_said = redis != ours && ours.starts_with(self.ours.as_bytes());
         let shown = String::from_utf8_lossy(ours).escape_debug().to_string();
@@ -394,7 +393,7 @@ impl Difference {
 }
 
 #[test]
-fn every_difference_is_a_line_of_some_script() {
+fn every_listed_difference_from_redis_occurs_in_a_test_script() {
     let scripts = super::script::all();
     for difference in DIFFERENCES {
         let mut lines = scripts.iter().flat_map(|script| &script.lines);

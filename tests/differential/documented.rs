@@ -1,4 +1,4 @@
-//! What COMMAND says of each command, against what Redis says of its own.
+//! Compares the output of `COMMAND INFO` and `COMMAND DOCS` with Redis.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use redynamo::resp::{Protocol, Reply, encode};
 use super::servers::Server;
 use super::wire::{Connection, Frame};
 
-/// Parts of entries and of documentation that are not those of Redis 7.0, with the reason.
+/// Intentional differences from Redis 7.0, as (command, field, reason).
 const OTHERWISE: &[(&str, &str, &str)] = &[
     ("acl|cat", "arguments", NAMES),
     ("acl|deluser", "tips", LATER),
@@ -115,7 +115,7 @@ const WORDS: &str = "a word before a block is the block's, not that of its first
 const FOUND: &str = "found by a function";
 const NOTES: &str = "notes are left out";
 
-/// Commands that 7.0 has not.
+/// Commands that Redis 7.0 lacks.
 const MISSING: [&str; 5] = [
     "client|maint_notifications",
     "client|no-touch",
@@ -137,7 +137,7 @@ fn shared() -> impl Iterator<Item = &'static Spec> {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn entries_are_those_of_redis_part_by_part() {
+fn command_info_matches_redis_field_by_field() {
     let redis = Server::redis();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut redis = redis.connect(protocol);
@@ -157,7 +157,7 @@ fn entries_are_those_of_redis_part_by_part() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn documentation_is_that_of_redis_but_for_its_words() {
+fn command_docs_match_redis_except_for_descriptions() {
     let redis = Server::redis();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut redis = redis.connect(protocol);
@@ -184,7 +184,7 @@ fn parsed(reply: &Reply, protocol: Protocol) -> Frame {
     Frame::parse(&out)
 }
 
-/// The parts of an entry by name, those without order sorted; of subcommands only that there are some.
+/// Returns the fields of a `COMMAND INFO` entry by name, each sorted. Subcommands are omitted.
 fn parts(entry: &Frame) -> BTreeMap<String, String> {
     const NAMES: [&str; 9] = [
         "name",
@@ -206,8 +206,8 @@ fn parts(entry: &Frame) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The fields of documentation. The words are our own, and versions of single arguments are left out. What commands on
-/// keys cost is their own affair too.
+/// Returns the comparable fields of a `COMMAND DOCS` entry. Omits the summary, the history, the versions of arguments, and the
+/// complexity of commands on keys.
 fn fields(spec: &Spec, docs: &Frame) -> BTreeMap<String, String> {
     let sets = [set::TABLE, zset::TABLE, geo::TABLE, list::TABLE];
     let others = [
@@ -245,7 +245,7 @@ fn fields(spec: &Spec, docs: &Frame) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// What redis-cli shows of an argument: `?` optional, `*` repeated, `**` with its word.
+/// Formats an argument's syntax: `?` means optional, `*` repeated, and `**` repeated with its keyword.
 fn argument(argument: &Frame) -> String {
     let field = |name: &str| {
         let mut pairs = argument.items().chunks(2);
@@ -316,7 +316,7 @@ fn shown(frame: &Frame) -> String {
     }
 }
 
-/// Lines about what differs, and about what was said to differ and does not.
+/// Returns a message for each unexpected difference, and for each listed difference that does not occur.
 fn differing(
     name: &str,
     ours: &BTreeMap<String, String>,

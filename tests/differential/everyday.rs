@@ -1,5 +1,5 @@
-//! What client libraries, job queues, caches and session stores were seen to send: one good call of each command, which a
-//! Redis Cluster of one node answers, and cluster mode of one of ours as well.
+//! Sends one valid call of each command that client libraries, job queues, caches and session stores use. Compares a single-node
+//! Redis Cluster with one node in cluster mode.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,11 +12,10 @@ use super::script::words;
 use super::servers::Server;
 use super::wire::{Connection, Frame};
 
-/// How many commands these are.
+/// The number of distinct commands in `CALLS`.
 const COMMANDS: usize = 121;
 
-/// In an order in which each finds what it needs. After `! ` stands what depends on the server: of these only the type of
-/// the answer is compared.
+/// The commands, in dependency order. `! ` marks a server-specific reply, of which only the type is compared.
 const CALLS: &str = r"
     ! HELLO
     AUTH default any
@@ -145,7 +144,7 @@ const CALLS: &str = r"
 
 #[test]
 #[ignore = "needs redis-server"]
-fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it() {
+fn commands_used_by_common_libraries_match_redis_cluster() {
     let redis = Server::redis_cluster();
     let ours = Server::our_cluster_mode();
     await_slots(&redis);
@@ -168,7 +167,7 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
             } else {
                 theirs == answer
             };
-            // Redis 7.0 does not know all of 7.2.
+            // Redis 7.0 lacks CLIENT SETINFO.
             let newer = text.starts_with("CLIENT SETINFO") && answer.as_ref() == b"+OK\r\n";
             if answer.starts_with(b"-") || !(same || newer) {
                 wrong.push(format!(

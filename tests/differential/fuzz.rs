@@ -1,11 +1,11 @@
-//! Sequences of calls as the tables' syntax allows them, sent to Redis and to the program; the same bytes come back.
+//! Sends random command sequences, generated from the command tables, to Redis and redynamo, and compares the replies.
 //!
 //! ```text
 //! REDYNAMO_FUZZ=5000000 cargo test --test differential whatever -- --ignored --nocapture
 //! ```
 //!
-//! What is answered otherwise is reduced to the fewest calls that show it. A sequence follows from its number, which a
-//! failure names; `REDYNAMO_SEED` is the first.
+//! A failing sequence is shrunk to the fewest commands that reproduce it, and reported with its seed. `REDYNAMO_SEED` sets the
+//! first seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -21,22 +21,22 @@ use super::random::{agree, stores_ties};
 use super::servers::{AS_7_2, Server};
 use super::wire::{Connection, Frame};
 
-/// How many calls are made unless `REDYNAMO_FUZZ` says otherwise, and how many belong together.
+/// The default number of commands (`REDYNAMO_FUZZ` overrides it), and the length of a sequence.
 const CALLS: u64 = 20_000;
 const SEQUENCE: usize = 100;
-/// How many different failures are looked for before the test ends.
+/// The test stops after this many distinct failures.
 const ENOUGH: usize = 40;
 
 type Call = Vec<Bytes>;
 
-/// Both servers, asked in one protocol.
+/// Connections to both servers, with the same protocol version.
 struct Pair {
     redis: Connection,
     ours: Connection,
     explains: Explains,
 }
 
-/// A call that was answered otherwise, and its replies.
+/// The index of a command whose replies differ, and both replies.
 struct Failure {
     at: usize,
     redis: Bytes,
@@ -44,8 +44,7 @@ struct Failure {
 }
 
 impl Pair {
-    /// Plays a sequence: the first answer that is not as in Redis and that nobody has explained; else how many are as they
-    /// should be.
+    /// Runs a sequence. Returns the number of replies compared, or the first unexplained difference.
     fn play(&mut self, calls: &[Call]) -> Result<u64, Failure> {
         let (expected, answers) = (self.redis.pipeline(calls), self.ours.pipeline(calls));
         for (at, (redis, ours)) in expected.into_iter().zip(answers).enumerate() {
@@ -58,7 +57,7 @@ impl Pair {
             if !(self.explains)(&calls[..at], &calls[at], &redis, &ours) {
                 return Err(Failure { at, redis, ours });
             }
-            // What follows would build on another state.
+            // After a write with different replies the servers' data may differ, so stop comparing.
             if resolve(&calls[at]).is_ok_and(|spec| spec.flags.has(Flags::WRITE)) {
                 return Ok(at as u64);
             }
@@ -70,7 +69,7 @@ impl Pair {
         self.both(vec![Bytes::from_static(b"FLUSHALL")]);
     }
 
-    /// Removes whatever calls name.
+    /// Deletes every key that `calls` may have used, on both servers.
     fn forget(&mut self, calls: &[Call]) {
         let names: BTreeSet<Bytes> = calls.iter().flat_map(|call| &call[1..]).cloned().collect();
         self.both(
@@ -87,7 +86,7 @@ impl Pair {
         self.ours.pipeline(&call);
     }
 
-    /// The fewest calls after which the last is still answered as it was.
+    /// Shrinks `calls` to the fewest that reproduce the failure.
     fn reduce(&mut self, calls: &[Call], failure: Failure) -> (Vec<Call>, Failure) {
         let mut calls = calls[..=failure.at].to_vec();
         let mut failure = failure;
@@ -116,7 +115,7 @@ impl Pair {
 }
 
 impl Failure {
-    /// What stands for all that look like it.
+    /// Returns a signature by which similar failures are grouped.
     fn kind(&self) -> (String, String) {
         let kind = |reply: &[u8]| match reply.first() {
             Some(b'-') => String::from_utf8_lossy(reply).into_owned(),
@@ -131,7 +130,7 @@ impl Failure {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn whatever_the_tables_allow_is_answered_as_redis_does() {
+fn replies_match_redis_whatever_commands_the_fuzzer_generates() {
     let redis = Server::redis();
     let ours = Server::ours_with(AS_7_2);
     let mut asked = redis.connect(Protocol::Resp2);
@@ -146,7 +145,7 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
 /// Whether two replies to a call, after some earlier calls, differ on purpose.
 type Explains = fn(&[Call], &[Bytes], &[u8], &[u8]) -> bool;
 
-/// Sends a caller's sequences to both servers.
+/// Sends generated sequences to both servers, and fails on unexplained differences.
 pub fn compare(redis: &Server, ours: &Server, mut caller: Caller, explains: Explains) {
     let mut pairs = [Protocol::Resp2, Protocol::Resp3].map(|protocol| Pair {
         redis: redis.connect(protocol),

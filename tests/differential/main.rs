@@ -1,8 +1,8 @@
 //! Sends each script to Redis and to redynamo, and expects identical bytes in RESP2 and RESP3.
 //!
-//! Three pairs are compared: Redis with Redis, which shows that the scripts ask nothing that Redis itself answers now so
-//! and now otherwise; Redis with the commands on a replica in memory, without a server; Redis with the program.
-//! They need redis-server: `cargo test --test differential -- --include-ignored`. What differs on purpose is in [`differences`].
+//! Redis is compared with a second Redis (which shows that the scripts are deterministic), with an in-memory replica, and with
+//! the redynamo server. The tests need redis-server: `cargo test --test differential -- --include-ignored`. [`differences`] lists
+//! the intentional differences.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -41,12 +41,12 @@ use script::{Compared, Line, Script};
 use servers::{AS_7_2, Server};
 use wire::{Connection, Frame};
 
-/// A server, or a substitute for one, that answers a script.
+/// A target for test scripts: a server connection or an in-memory replica.
 trait Speaker {
-    /// The bytes of the reply; nothing of what this speaker has no way to run.
+    /// Returns the encoded reply, or `None` if this target cannot run the command.
     fn ask(&mut self, args: &[Bytes]) -> Option<Bytes>;
 
-    /// Called before each line.
+    /// Called before each command of a test script.
     fn tick(&mut self) {}
 }
 
@@ -56,7 +56,7 @@ impl Speaker for Connection {
     }
 }
 
-/// The commands without a server. What stands between MULTI and EXEC is run at once, and answered by EXEC.
+/// Runs commands on an in-memory replica. Commands after MULTI run immediately, and EXEC returns their replies.
 struct InMemory {
     replica: TestReplica,
     queued: Option<Vec<Reply>>,
@@ -76,7 +76,7 @@ impl InMemory {
 
 impl Speaker for InMemory {
     fn ask(&mut self, args: &[Bytes]) -> Option<Bytes> {
-        // Libraries are kept by a cluster.
+        // Function libraries are cluster state, which a bare replica lacks.
         if [&b"FUNCTION"[..], b"FCALL", b"FCALL_RO"].contains(&args[0].as_ref()) {
             return None;
         }
@@ -108,27 +108,27 @@ impl Speaker for InMemory {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn redis_answers_every_script_as_redis_does() {
+fn test_scripts_get_the_same_replies_from_two_redis_servers() {
     let [one, other] = Server::two_of_redis();
     compare(&one, false, |protocol| Box::new(other.connect(protocol)));
 }
 
 #[test]
 #[ignore = "needs redis-server"]
-fn commands_in_memory_answer_every_script_as_redis_does() {
+fn an_in_memory_replica_matches_redis_on_every_test_script() {
     let redis = Server::redis();
     compare(&redis, true, |protocol| Box::new(InMemory::new(protocol)));
 }
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_program_answers_every_script_as_redis_does() {
+fn the_server_matches_redis_on_every_test_script() {
     let redis = Server::redis();
     let ours = Server::ours_with(AS_7_2);
     compare(&redis, true, |protocol| Box::new(ours.connect(protocol)));
 }
 
-/// Plays every script in both protocols; fails with every line that was answered otherwise.
+/// Runs every script in RESP2 and RESP3, and fails with a list of all mismatches.
 fn compare(redis: &Server, is_ours: bool, other: impl Fn(Protocol) -> Box<dyn Speaker>) {
     let mut failures = Vec::new();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
@@ -154,7 +154,7 @@ fn compare(redis: &Server, is_ours: bool, other: impl Fn(Protocol) -> Box<dyn Sp
     );
 }
 
-/// Plays a script from an empty store; what is wrong with its answers.
+/// Runs a script on empty databases, and returns a message for each mismatch.
 fn play(
     script: &Script,
     redis: &mut Connection,
@@ -173,7 +173,7 @@ fn play(
         .collect()
 }
 
-/// What is wrong with the answer to a line, if anything is.
+/// Runs one script line on both targets, and returns a message if the replies do not match.
 fn play_line(
     line: &Line,
     redis: &mut Connection,
@@ -193,7 +193,7 @@ fn play_line(
         return difference.check(&expected, &answer);
     }
     let same = match compared {
-        // Seconds from now: the two are not asked in the same moment.
+        // Allow a few seconds of difference: the servers do not run TTL at the same instant.
         Compared::Exactly if args[0].eq_ignore_ascii_case(b"TTL") => {
             wire::near(&expected, &answer, 5)
         }

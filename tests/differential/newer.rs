@@ -1,7 +1,7 @@
-//! What Redis 8 and Valkey have added. The files in `newer/` hold their recorded replies, so that this needs neither of them.
+//! Commands and options added by Redis 8 and Valkey. The files in `newer/` hold recorded replies, so neither server is needed.
 //!
-//! Below each command stands its reply in RESP2, and in RESP3 if that differs. The long tests check the files against the real
-//! servers, which `REDIS_8` and `VALKEY` name, and rewrite them if `REDYNAMO_RECORD` is set.
+//! In the recorded files, each command is followed by its RESP2 reply, and by its RESP3 reply if that differs. The long tests
+//! check the files against the binaries in `REDIS_8` and `VALKEY`, and rewrite them if `REDYNAMO_RECORD` is set.
 
 use std::fs;
 
@@ -34,7 +34,7 @@ pub const OPTIONS: &[&str] = &[
     "ONE",
 ];
 
-/// Each file, and the variable that names the server whose replies it holds.
+/// Each file of recorded replies, and the environment variable with the path of the server that produced them.
 const FILES: &[(&str, &str)] = &[
     ("fields", "REDIS_8"),
     ("producers", "REDIS_8"),
@@ -60,7 +60,7 @@ fn path(name: &str) -> String {
     )
 }
 
-/// A file with this server's replies.
+/// Replays a recorded file, and returns its text with this server's replies.
 fn replay(server: &Server, recorded: &str) -> String {
     let lines = || recorded.lines().filter(|line| !line.starts_with(' '));
     let [two, three] = [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
@@ -92,7 +92,7 @@ fn check(server: &Server, name: &str) {
 }
 
 #[test]
-fn a_node_and_a_cluster_give_the_recorded_replies() {
+fn a_node_and_a_cluster_match_the_recorded_replies_of_redis_8_and_valkey() {
     let (node, cluster) = (Server::ours(), Server::our_cluster());
     for (name, _) in FILES {
         check(&node, name);
@@ -100,7 +100,8 @@ fn a_node_and_a_cluster_give_the_recorded_replies() {
     }
 }
 
-/// The packaged servers lack these modules, so the long tests leave the files out. Each says where its replies are from.
+/// The packaged Redis servers lack the JSON and Bloom modules, so the long tests skip these files. Each file states the source of
+/// its replies.
 #[test]
 fn json_and_bloom_filters_give_the_expected_replies() {
     let (node, cluster) = (Server::ours(), Server::our_cluster());
@@ -111,7 +112,7 @@ fn json_and_bloom_filters_give_the_expected_replies() {
 }
 
 #[test]
-fn the_announced_version_is_the_same_everywhere_and_can_be_the_former_one() {
+fn the_reported_redis_version_is_consistent_and_can_be_set_to_7_2() {
     for (settings, version, fields) in [(&[][..], "8.8.0", "*32"), (AS_7_2, "7.2.4", "*20")] {
         let node = Server::ours_with(settings);
         let mut connection = node.connect(Protocol::Resp2);
@@ -130,7 +131,7 @@ fn the_announced_version_is_the_same_everywhere_and_can_be_the_former_one() {
 }
 
 #[test]
-fn the_families_that_are_left_out_are_refused_by_name() {
+fn errors_for_unsupported_commands_name_the_missing_feature() {
     for (line, ending) in [
         ("ft.search index *", "not support search"),
         ("TS.ADD k * 1", "not support time series"),
@@ -153,7 +154,7 @@ mod long {
     use crate::calls::Caller;
     use crate::fuzz::compare;
 
-    /// Commands with something new, beside those that prepare and show their keys.
+    /// Groups of commands that are new or extended in Redis 8, with older commands that populate and read their keys.
     const FAMILIES: [&str; 4] = [
         "HSET HGETALL HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT HPERSIST HGETDEL HGETEX HSETEX",
         "SET GET DELEX DIGEST MSETEX INCREX INCR APPEND PTTL",
@@ -163,7 +164,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs Redis 8.8 and Valkey 9.1"]
-    fn the_real_servers_give_the_recorded_replies() {
+    fn redis_8_and_valkey_match_their_recorded_replies() {
         for (name, variable) in FILES {
             let server = Server::named_by(variable);
             if std::env::var_os("REDYNAMO_RECORD").is_some() {

@@ -1,5 +1,5 @@
-//! Random sequences of all newer commands on a few keys, compared with Redis 8.8 and Valkey 9.1: in both protocols, from a
-//! client and from a script, on a node and on a cluster. `REDYNAMO_SEEDS` says how many.
+//! Compares random sequences of the commands added after Redis 7.2 with Redis 8.8 and Valkey 9.1: in both protocols, from a
+//! client and from a script, on a node and on a cluster. `REDYNAMO_SEEDS` sets the number of sequences.
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
@@ -10,10 +10,10 @@ use super::newer::is_newer;
 use super::script::words;
 
 struct Family {
-    /// The variable that names the server to compare with.
+    /// The environment variable with the path of the reference server.
     server: &'static str,
     start: &'static str,
-    /// One command a line. Of `a|b,c|` one of `a`, `b c` and nothing is drawn; `#` is a digit from 1 to 6.
+    /// One command per line. `a|b,c|` expands randomly to `a`, `b c` or nothing; `#` expands to a digit from 1 to 6.
     templates: &'static str,
 }
 
@@ -35,7 +35,7 @@ const FAMILIES: &[Family] = &[
     },
     Family {
         server: "REDIS_8",
-        // Behind an id of the future, both servers give the same ids.
+        // After an entry with a far-future id, both servers generate the same ids.
         start: "XADD s 9999999999999-0 a b\nXCFGSET s IDMP-MAXSIZE 3",
         templates: "XADD s IDMP p|q # MAXLEN,#|| * a b
             XADD s IDMP p# 1|2 * a b
@@ -111,12 +111,12 @@ impl Family {
 }
 
 #[test]
-fn every_newer_command_on_keys_is_played() {
+fn random_sequences_cover_every_key_command_added_after_redis_7_2() {
     let calls = FAMILIES
         .iter()
         .flat_map(|family| (0..9).flat_map(|seed| family.calls(seed)));
     let played: Vec<Bytes> = calls.map(|call| call[0].clone()).collect();
-    // Those with a dot belong to modules, which the servers lack.
+    // Command names that contain `.` belong to modules, which the reference servers lack.
     for spec in all()
         .filter(|spec| is_newer(spec) && spec.group != Group::Dynamo && !spec.name.contains('.'))
     {
@@ -182,7 +182,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs Redis 8.8 and Valkey 9.1"]
-    fn random_sequences_are_answered_as_by_the_real_servers() {
+    fn random_command_sequences_match_redis_8_and_valkey() {
         let seeds = std::env::var("REDYNAMO_SEEDS").map_or(100, |it| it.parse().unwrap());
         let (node, cluster, mut wrong) = (Server::ours(), Server::our_cluster(), Vec::new());
         for family in FAMILIES {

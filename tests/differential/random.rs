@@ -1,5 +1,5 @@
-//! Random commands on few keys, so that every command meets what every other leaves behind: deadlines on counters,
-//! counters over values, copies of both. Seeded: a failure names its seed and shows the commands before it.
+//! Runs random commands on a few keys, so that each command meets the results of all others, such as counters with a TTL. A
+//! failure reports its seed and the preceding commands.
 
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
@@ -10,19 +10,19 @@ use redynamo::resp::Protocol;
 use super::servers::{AS_7_2, Server};
 use super::{Frame, InMemory, Speaker, script, wire};
 
-/// How many seeds are played unless `REDYNAMO_SEEDS` says otherwise, and how many commands each.
+/// The default number of seeds (`REDYNAMO_SEEDS` overrides it), and the number of commands per seed.
 const SEEDS: u64 = 50;
 const COMMANDS: usize = 300;
 
-/// DBSIZE is not among them: Redis counts what has expired until a client asks for it.
+/// The command templates omit DBSIZE, because Redis counts expired keys until it deletes them.
 ///
-/// HyperLogLogs have keys of their own (`H`): Redis keeps an estimate in their bytes, which a GET would show.
+/// HyperLogLogs use separate keys (`H`), because GET would expose the estimate that Redis caches in the value.
 ///
-/// Streams have keys of their own as well (`S`), so that they grow.
+/// Streams use separate keys (`S`), so that other commands do not overwrite them.
 ///
-/// Commands with gaps: `K` a key, `V` a value, `N` a small number, `B` any number, `F` a float, `T` a time far ahead in
-/// milliseconds, `E` seconds ahead, `C` a condition of EXPIRE, `D` a database, `P` a score, `I` an entry's id,
-/// `U` a consumer, `R` the payload of a string or a list.
+/// Placeholders: `K` a key, `V` a value, `N` a small number, `B` any number, `F` a float, `T` a far-future time in milliseconds,
+/// `E` a TTL in seconds, `C` a condition of EXPIRE, `D` a database, `P` a score, `I` a stream entry id, `U` a consumer, `R` the
+/// DUMP payload of a string or a list.
 const TEMPLATES: &[&str] = &[
     "GET K",
     "SET K V",
@@ -298,7 +298,7 @@ const TEMPLATES: &[&str] = &[
 
 #[test]
 #[ignore = "needs redis-server"]
-fn random_commands_in_memory_are_answered_as_redis_does() {
+fn random_commands_on_an_in_memory_replica_match_redis() {
     let redis = Server::redis();
     for seed in 0..seeds() {
         let protocol = if seed % 2 == 0 {
@@ -313,7 +313,7 @@ fn random_commands_in_memory_are_answered_as_redis_does() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn random_commands_are_answered_by_the_program_as_redis_does() {
+fn random_commands_on_a_single_node_match_redis() {
     let redis = Server::redis();
     let ours = Server::ours_with(AS_7_2);
     for seed in 0..seeds() {
@@ -332,7 +332,7 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn random_commands_are_answered_by_a_cluster_as_redis_does() {
+fn random_commands_on_a_cluster_match_redis() {
     let (redis, ours) = (Server::redis(), Server::our_cluster_with(AS_7_2));
     for seed in 0..seeds() {
         let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
@@ -346,7 +346,7 @@ fn random_commands_are_answered_by_a_cluster_as_redis_does() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn random_transactions_are_answered_by_the_program_as_redis_does() {
+fn random_transactions_on_a_single_node_match_redis() {
     let servers = [Server::redis(), Server::ours_with(AS_7_2)];
     for seed in 0..seeds() {
         let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
@@ -377,7 +377,7 @@ fn random_transactions_are_answered_by_the_program_as_redis_does() {
 }
 
 #[test]
-fn every_command_that_draws_on_rows_is_among_the_templates() {
+fn random_templates_cover_the_write_commands_of_redis_7() {
     for spec in redynamo::commands::all()
         .filter(|spec| matches!(spec.run, Handler::Write(_)) && spec.container.is_empty())
     {
@@ -420,7 +420,7 @@ fn play(seed: u64, redis: &mut dyn Speaker, ours: &mut dyn Speaker) {
     }
 }
 
-/// Keys may come in any order, and times that were given from now on may be a little apart.
+/// Returns whether two replies are equivalent, allowing for unspecified order and small differences in TTLs.
 pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool {
     let (Some(redis), Some(ours)) = (redis, ours) else {
         return false;
@@ -429,7 +429,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
         return true;
     }
     match resolve(args).map(|spec| spec.name) {
-        // From a cursor on that nobody gave out anything may come.
+        // The result for a cursor that the server never issued is unspecified.
         Ok("SSCAN" | "HSCAN" | "ZSCAN") if args.get(2).is_some_and(|cursor| cursor != "0") => {
             Frame::parse(redis).lengths() == Frame::parse(ours).lengths()
         }
@@ -439,7 +439,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
         ) => Frame::parse(redis).scores().sorted() == Frame::parse(ours).scores().sorted(),
         Ok("TTL" | "EXPIRETIME") => wire::near(redis, ours, 5),
         Ok("PTTL" | "PEXPIRETIME") => wire::near(redis, ours, 5_000),
-        // With how many milliseconds ago something was; since when a consumer has got nothing is told from Redis 7.2 on.
+        // These replies contain idle times, so compare only their structure. Redis reports `active-time` only since 7.2.
         Ok("XPENDING" | "STREAM") => {
             Frame::parse(redis).shape() == Frame::parse(ours).without(b"active-time").shape()
         }
@@ -447,7 +447,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
         Ok("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER") => {
             Frame::parse(redis).shape() == Frame::parse(ours).shape()
         }
-        // Of what weighs the same, and by letters also what differs behind a NUL byte only, any may come first.
+        // Ties may come in any order. With ALPHA, elements that differ only after a NUL byte also tie.
         Ok("SORT" | "SORT_RO") if has_ties(args, redis) => {
             let (redis, ours) = (Frame::parse(redis), Frame::parse(ours));
             let cut = args.iter().any(|arg| arg.eq_ignore_ascii_case(b"limit"));
@@ -457,7 +457,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
                 redis.sorted() == ours.sorted()
             }
         }
-        // A set has no order of its own.
+        // Without sorting, the order of a set's members is unspecified.
         Ok("SORT" | "SORT_RO") if args.iter().any(|arg| arg == "nosort") => {
             Frame::parse(redis).sorted() == Frame::parse(ours).sorted()
         }
@@ -468,7 +468,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
     }
 }
 
-/// A reply without the estimate that Redis keeps in a HyperLogLog once a client has asked for it.
+/// Zeroes the cardinality estimate that Redis caches in each HyperLogLog value of a reply.
 fn without_estimates(reply: &[u8]) -> Vec<u8> {
     const MAGIC: &[u8] = b"HYLL";
     let mut reply = reply.to_vec();
@@ -485,13 +485,13 @@ fn without_estimates(reply: &[u8]) -> Vec<u8> {
     reply
 }
 
-/// Whether a call leaves a list in which what is equal by letters may stand in any order.
+/// Returns whether the command is `SORT ALPHA STORE`, which stores ties in an unspecified order.
 pub fn stores_ties(args: &[Bytes]) -> bool {
     let says = |word: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(word));
     resolve(args).is_ok_and(|spec| spec.name == "SORT") && says(b"alpha") && says(b"store")
 }
 
-/// Whether a call sorts by letters what may be equal in them.
+/// Returns whether the command is a `SORT ALPHA` whose result may contain ties.
 fn has_ties(args: &[Bytes], redis: &[u8]) -> bool {
     let says = |word: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(word));
     says(b"alpha") && (says(b"by") || redis.contains(&0))

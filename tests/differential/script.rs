@@ -1,7 +1,7 @@
-//! Scripts: one command a line, quoted as in redis-cli.
+//! Parses test scripts: one command per line, quoted as in redis-cli.
 //!
-//! `# ` begins a comment. `! ` before a command compares only the shape of the reply (what depends on the clock), `~ ` its
-//! elements in any order. `@sleep 20` waits so many milliseconds on both sides.
+//! `# ` begins a comment. `! ` before a command compares only the structure of the reply, for time-dependent replies; `~ `
+//! ignores the order of elements. `@sleep 20` waits 20 milliseconds.
 
 use std::fs;
 use std::path::Path;
@@ -10,42 +10,35 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::resp::inline;
 
-/// A file of lines that are played in order on an empty store.
+/// A file of commands that run in order on empty databases.
 pub struct Script {
-    /// The file's name.
     pub name: String,
-    /// What it says.
     pub lines: Vec<Line>,
 }
 
-/// A line that is no comment.
 pub enum Line {
-    /// Waits.
     Sleep(Duration),
-    /// Calls.
     Call {
-        /// The line without its mark.
+        /// The line without its `!` or `~` prefix.
         text: String,
         /// The command and its arguments.
         args: Vec<Bytes>,
-        /// How much of the reply must agree.
         compared: Compared,
     },
 }
 
-/// How much of two replies must agree.
+/// How strictly two replies are compared.
 #[derive(Clone, Copy)]
 pub enum Compared {
-    /// Every byte.
     Exactly,
-    /// Types, and how many elements.
+    /// Compares only types and element counts.
     InShape,
-    /// Every byte, but elements may stand in any order.
+    /// Compares all bytes, ignoring the order of elements.
     InAnyOrder,
 }
 
 impl Line {
-    /// The command as it is written.
+    /// Returns the command as written in the script.
     pub fn text(&self) -> &str {
         match self {
             Line::Sleep(_) => "",
@@ -75,7 +68,7 @@ impl Line {
     }
 }
 
-/// Every script, by name.
+/// Loads all test scripts, sorted by file name.
 pub fn all() -> Vec<Script> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential/scripts");
     let mut files: Vec<_> = fs::read_dir(folder)
@@ -104,7 +97,7 @@ fn read(path: &Path) -> Script {
     }
 }
 
-/// A line's words.
+/// Splits a line into arguments as redis-cli does.
 pub fn words(line: &str) -> Vec<Bytes> {
     inline::split(line.as_bytes())
         .unwrap_or_else(|_| panic!("unbalanced quotes: {line}"))

@@ -1,4 +1,4 @@
-//! Servers of this machine, each on a port of its own, gone when the test is over.
+//! Starts local Redis and redynamo servers on free ports, and stops them when the test ends.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -12,10 +12,10 @@ use super::ports::free_ports;
 use super::program::program;
 use super::wire::Connection;
 
-/// The settings for comparing `XINFO` and what scripts see with Redis 7.
+/// Makes redynamo emulate Redis 7.2, so that `XINFO` and Lua scripts can be compared with Redis 7.
 pub const AS_7_2: &[&str] = &["--redis-version", "7.2"];
 
-/// A server that answers.
+/// A running server process.
 pub struct Server {
     process: Child,
     port: u16,
@@ -23,14 +23,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// Redis, without persistence.
+    /// Starts Redis without persistence.
     pub fn redis() -> Server {
         Server::redis_with(&[])
     }
 
     /// Starts Redis with additional settings.
     pub fn redis_with(words: &[&str]) -> Server {
-        // Clients that wait are looked after `hz` times a second.
+        // Redis checks the timeouts of blocked clients `hz` times per second.
         let usual = [
             "--save",
             "",
@@ -44,19 +44,18 @@ impl Server {
         Server::start(Command::new("redis-server").args(usual).args(words))
     }
 
-    /// The server whose program an environment variable names.
+    /// Starts the server binary whose path is in the environment variable `variable`.
     pub fn named_by(variable: &str) -> Server {
         let program = std::env::var_os(variable)
             .unwrap_or_else(|| panic!("{variable} must name a server's program"));
         Server::start(Command::new(program).args(["--save", ""]))
     }
 
-    /// Two Redis servers.
     pub fn two_of_redis() -> [Server; 2] {
         [Server::redis(), Server::redis()]
     }
 
-    /// A Redis Cluster of one node, which has no slots yet.
+    /// Starts a single-node Redis Cluster with no slots assigned.
     pub fn redis_cluster() -> Server {
         let bus = free_port().to_string();
         let words = [
@@ -70,12 +69,12 @@ impl Server {
         Server::start(Command::new("redis-server").args(words))
     }
 
-    /// This program, or the one that `REDYNAMO` names.
+    /// Starts redynamo. The environment variable `REDYNAMO` overrides the binary.
     pub fn ours() -> Server {
         Server::ours_with(&[])
     }
 
-    /// Starts this program, to be reached through its port for cluster clients.
+    /// Starts redynamo, and directs connections to its port for Redis Cluster clients.
     pub fn our_cluster_mode() -> Server {
         let port = free_port();
         let mut server = Server::ours_with(&["--cluster-port", &port.to_string()]);
@@ -83,12 +82,12 @@ impl Server {
         server
     }
 
-    /// A cluster of two nodes, each of which coordinates half of the keys.
+    /// Starts a cluster of two nodes, each of which coordinates half of the keys.
     pub fn our_cluster() -> [Server; 2] {
         Server::our_cluster_with(&[])
     }
 
-    /// Starts such a cluster with additional settings.
+    /// Starts a two-node redynamo cluster with additional settings.
     pub fn our_cluster_with(words: &[&str]) -> [Server; 2] {
         let peer_port = free_port();
         let first = Server::ours_at(
@@ -123,7 +122,7 @@ impl Server {
         [first, second]
     }
 
-    /// Starts this program with additional settings.
+    /// Starts redynamo with additional settings.
     pub fn ours_with(words: &[&str]) -> Server {
         Server::ours_at(free_port(), words)
     }
@@ -146,12 +145,11 @@ impl Server {
         )
     }
 
-    /// A new connection.
     pub fn connect(&self, protocol: Protocol) -> Connection {
         Connection::open(self.port, protocol).expect("a server that answers")
     }
 
-    /// A new connection without anything of a client.
+    /// Opens a raw TCP connection.
     pub fn dial(&self) -> TcpStream {
         let stream =
             TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("a server that listens");
@@ -182,7 +180,7 @@ impl Server {
         server
     }
 
-    /// A new connection that the server has answered, as soon as it has room for one.
+    /// Reconnects until the server is below `maxclients` and replies to PING.
     pub fn admitted(&self) -> Connection {
         let began = Instant::now();
         loop {

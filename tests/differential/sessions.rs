@@ -1,8 +1,9 @@
-//! Scripts of several connections: what one does, another hears.
+//! Test scripts with several connections, for commands that affect other clients.
 //!
-//! A line begins with a connection's name and `>`: `one> SUBSCRIBE a` sends and compares the reply; `one>2 SUBSCRIBE a b`
-//! expects two replies. `one<` compares what comes without being asked for. `! ` and `~ ` before a command compare as in
-//! the scripts of one connection. `@waits` goes on when all that have been sent something and heard nothing wait. At the end each connection is asked once more: what nobody expected would be in the way.
+//! A line begins with a connection's name: `one> SUBSCRIBE a` sends a command and compares the reply; `one>2 SUBSCRIBE a b`
+//! expects two replies; `one<` compares the next incoming message. `! ` and `~ ` work as in single-connection scripts. `@waits`
+//! pauses until every connection with an outstanding command is blocked. A final PING on each connection detects unexpected
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +17,6 @@ use super::script::{Compared, words};
 use super::servers::Server;
 use super::wire::{Connection, Frame};
 
-/// A line that is no comment.
 enum Line {
     Sleep(Duration),
     Waits,
@@ -70,19 +70,19 @@ impl Line {
     }
 }
 
-/// One connection to each of the two.
+/// One connection to each of the two servers under comparison.
 struct Pair {
     redis: Connection,
     other: Connection,
 }
 
-/// A play on two servers.
+/// The state of a script that runs against two servers.
 struct Stage<'s> {
     redis: &'s Server,
     other: &'s Server,
     protocol: Protocol,
     pairs: BTreeMap<String, Pair>,
-    /// Connections that have been sent something and heard nothing.
+    /// The connections that have sent a command and not yet read its reply.
     silent: BTreeSet<String>,
     wrong: Vec<String>,
 }
@@ -119,7 +119,7 @@ impl Stage<'_> {
                     self.silent.insert(connection.clone());
                 }
                 let pair = self.pair(connection);
-                // One that has ended is heard to have.
+                // Ignore send errors: the next read reports a closed connection.
                 let _ = (pair.redis.send(&args), pair.other.send(&args));
                 for _ in 0..*replies {
                     self.hear(connection, text, *compared);
@@ -154,7 +154,7 @@ impl Stage<'_> {
     }
 }
 
-/// Waits until so many clients of a server wait in a command.
+/// Waits until the server has `count` blocked clients.
 fn until_waiting(server: &Server, count: usize) {
     let mut asked = server.connect(Protocol::Resp2);
     let began = Instant::now();
@@ -168,7 +168,7 @@ fn until_waiting(server: &Server, count: usize) {
     }
 }
 
-/// What comes next; a connection that has ended, or says nothing, says so.
+/// Reads the next reply. A timeout or closed connection becomes an error reply.
 fn heard(connection: &mut Connection) -> Bytes {
     connection
         .read_reply()
@@ -177,14 +177,14 @@ fn heard(connection: &mut Connection) -> Bytes {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn redis_plays_every_session_as_redis_does() {
+fn multi_client_scripts_get_the_same_replies_from_two_redis_servers() {
     let [one, other] = Server::two_of_redis();
     compare(&one, &other);
 }
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_program_plays_every_session_as_redis_does() {
+fn the_server_matches_redis_on_every_multi_client_script() {
     let redis = Server::redis();
     compare(&redis, &Server::ours());
 }

@@ -1,4 +1,4 @@
-//! The tables against what Redis says of its own commands.
+//! Compares the command tables with Redis' command metadata.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ const DECLARED_OTHERWISE: &[(&str, &str)] = &[
     ("zrevrank", "Redis 7.2 answers the score as well"),
 ];
 
-/// Every command of the families that Redis has too, subcommands included.
+/// Returns the data commands that Redis 7.2 also has, including subcommands.
 fn shared() -> impl Iterator<Item = &'static Spec> {
     let sets = [set::TABLE, zset::TABLE, geo::TABLE, list::TABLE];
     let others = [
@@ -73,7 +73,7 @@ fn commands_are_declared_as_redis_declares_them() {
 struct Declared {
     arity: i64,
     flags: BTreeSet<String>,
-    /// First, last, step.
+    /// The first key position, the last key position and the step, as in `COMMAND INFO`.
     keys: [i64; 3],
 }
 
@@ -139,7 +139,7 @@ fn a_wrong_number_of_arguments_is_refused_as_redis_refuses_it() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn words_that_are_no_command_are_refused_as_redis_refuses_them() {
+fn unknown_commands_get_the_same_error_as_in_redis() {
     let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     let long = "x".repeat(200);
@@ -175,7 +175,7 @@ fn words_that_are_no_command_are_refused_as_redis_refuses_them() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_longest_string_is_that_of_redis() {
+fn the_maximum_string_length_matches_redis() {
     let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     let args = [&b"CONFIG"[..], b"GET", b"proto-max-bulk-len"].map(Bytes::from_static);
@@ -187,7 +187,7 @@ fn the_longest_string_is_that_of_redis() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn nothing_of_ours_takes_a_name_that_redis_has() {
+fn dynamo_command_names_do_not_collide_with_redis_commands() {
     let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in all().filter(|spec| spec.group == Group::Dynamo) {

@@ -1,4 +1,4 @@
-//! A connection that keeps replies as the bytes that came, and a parser that takes them apart for comparison.
+//! A connection that returns replies as raw bytes, and a parser for comparing them.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -7,17 +7,16 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::resp::Protocol;
 
-/// A client's connection.
 pub struct Connection {
     stream: BufReader<TcpStream>,
 }
 
 impl Connection {
-    /// Connects to a port of this machine, and asks for RESP3 if that is wanted.
+    /// Connects to a local port, and negotiates RESP3 if requested.
     pub fn open(port: u16, protocol: Protocol) -> std::io::Result<Connection> {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         stream.set_nodelay(true)?;
-        // A reply that does not come is a failure, not a hang.
+        // A missing reply must fail the test instead of hanging it.
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         let mut connection = Connection {
             stream: BufReader::new(stream),
@@ -28,19 +27,18 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends a command and returns its reply as it came.
+    /// Sends a command and returns the raw reply.
     pub fn call(&mut self, args: &[Bytes]) -> Bytes {
         self.try_call(args)
             .unwrap_or_else(|error| panic!("{args:?}: {error}"))
     }
 
-    /// Sends a command and returns its reply, or an error if the server is not there yet.
+    /// Sends a command and returns the raw reply, or the I/O error.
     pub fn try_call(&mut self, args: &[Bytes]) -> std::io::Result<Bytes> {
         self.send(args)?;
         self.read_reply()
     }
 
-    /// Sends a command.
     pub fn send(&mut self, args: &[Bytes]) -> std::io::Result<()> {
         self.stream.get_mut().write_all(&request(args))
     }
@@ -58,7 +56,7 @@ impl Connection {
             .collect()
     }
 
-    /// The next reply, or what comes without being asked for.
+    /// Reads the next reply or push message.
     pub fn read_reply(&mut self) -> std::io::Result<Bytes> {
         let mut reply = BytesMut::new();
         self.read_frame(&mut reply)?;
@@ -106,7 +104,7 @@ fn request(args: &[Bytes]) -> Vec<u8> {
     request
 }
 
-/// The mark and the number of a reply's first line; no number counts as none.
+/// Parses a RESP header into its type byte and length. A missing length becomes -1.
 fn header(line: &[u8]) -> (u8, i64) {
     let text = std::str::from_utf8(line.get(1..).unwrap_or_default()).unwrap_or_default();
     (
@@ -127,18 +125,18 @@ fn elements(mark: u8, count: i64) -> i64 {
     }
 }
 
-/// A reply taken apart.
+/// A parsed RESP reply.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Frame {
-    /// A line or bytes, mark and all.
+    /// The raw bytes of a scalar reply, including its type byte.
     Leaf(Vec<u8>),
-    /// An aggregate: its mark and elements.
+    /// The type byte and elements of an aggregate reply.
     Many(u8, Vec<Frame>),
 }
 
-/// A score in one way of writing it: Redis 7.0 has 17 digits, 7.2 the fewest that mean the same number.
+/// Normalizes a score: Redis 7.0 prints 17 digits, and 7.2 the shortest form that round-trips.
 fn score(text: &str) -> Option<Vec<u8>> {
-    // Redis' large sorted sets know a zero below zero.
+    // Redis preserves negative zero in large sorted sets.
     let text = if text == "-0" { "0" } else { text };
     let value: f64 = text.parse().ok()?;
     let digits = text.bytes().filter(u8::is_ascii_digit).count();
@@ -146,7 +144,7 @@ fn score(text: &str) -> Option<Vec<u8>> {
 }
 
 impl Frame {
-    /// Takes a whole reply apart.
+    /// Parses exactly one reply.
     pub fn parse(mut bytes: &[u8]) -> Frame {
         let frame = Frame::take(&mut bytes);
         assert!(bytes.is_empty(), "one reply");
@@ -179,7 +177,7 @@ impl Frame {
         Frame::Leaf(leaf.to_vec())
     }
 
-    /// What is left when numbers that are not negative and texts may be any.
+    /// Returns the structure of the reply: each non-null scalar is reduced to its type byte.
     pub fn shape(&self) -> Frame {
         match self {
             Frame::Many(mark, items) => {
@@ -190,7 +188,7 @@ impl Frame {
         }
     }
 
-    /// What is left without a name, wherever it stands, and what follows it.
+    /// Returns the reply without the field `name` and its value, at any depth.
     pub fn without(&self, name: &[u8]) -> Frame {
         let Frame::Many(mark, items) = self else {
             return self.clone();
@@ -206,7 +204,7 @@ impl Frame {
         )
     }
 
-    /// A reply about a stream, in which idle times are only short or long, and all present times are equal.
+    /// Normalizes a stream reply: idle times become short or long, and all current timestamps become equal.
     pub fn timeless(&self) -> Frame {
         const PRESENT: std::ops::Range<u64> = 1_000_000_000_000..4_000_000_000_000;
         let number = |it: &Frame| match it {
@@ -231,7 +229,7 @@ impl Frame {
         Frame::Many(*mark, items)
     }
 
-    /// How many elements there are.
+    /// Returns the number of elements, or `None` for a scalar.
     pub fn lengths(&self) -> Option<usize> {
         match self {
             Frame::Many(_, items) => Some(items.len()),
@@ -239,7 +237,7 @@ impl Frame {
         }
     }
 
-    /// This frame with every score written in one way.
+    /// Returns the reply with all scores in a canonical format.
     pub fn scores(&self) -> Frame {
         match self {
             Frame::Many(mark, items) => {
@@ -252,7 +250,7 @@ impl Frame {
         }
     }
 
-    /// This frame with the elements of every aggregate in one order.
+    /// Returns the reply with the elements of every aggregate sorted.
     pub fn sorted(&self) -> Frame {
         match self {
             Frame::Many(mark, items) => {
@@ -264,7 +262,7 @@ impl Frame {
         }
     }
 
-    /// The text of a line or of bytes.
+    /// Returns the text of a scalar reply. Panics on an aggregate.
     pub fn text(&self) -> String {
         let Frame::Leaf(leaf) = self else {
             panic!("{self:?} is an aggregate")
@@ -282,7 +280,7 @@ impl Frame {
         String::from_utf8_lossy(text).trim_end().to_owned()
     }
 
-    /// The elements of an aggregate; none of anything else.
+    /// Returns the elements of an aggregate, or an empty slice for a scalar.
     pub fn items(&self) -> &[Frame] {
         match self {
             Frame::Many(_, items) => items,
@@ -291,7 +289,7 @@ impl Frame {
     }
 }
 
-/// Whether two replies are integers no further apart than that; what is negative has a meaning of its own.
+/// Returns whether two integer replies differ by at most `most`. Negative replies are status codes and must be equal.
 pub fn near(redis: &[u8], ours: &[u8], most: u64) -> bool {
     let number = |reply: &[u8]| Frame::parse(reply).text().parse::<i64>().unwrap();
     let (redis, ours) = (number(redis), number(ours));

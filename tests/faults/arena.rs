@@ -1,6 +1,5 @@
-//! A private world for a test: network, mounts and processes of its own. The test's program starts itself anew in
-//! namespaces; when that process ends, however it does, the kernel ends every process in them and takes down links, rules
-//! and mounts.
+//! Runs a test in an arena: private network, mount and PID namespaces, in which the test binary re-executes itself. When that
+//! process exits, the kernel removes all its processes, links, firewall rules and mounts.
 
 use std::io::{BufRead, BufReader, Read, Write, stdin};
 use std::path::{Path, PathBuf};
@@ -10,16 +9,16 @@ use std::thread;
 
 use super::program::without_settings;
 
-/// Says that this process is in an arena, and where its files go.
+/// The environment variable that holds the working directory. It is set only inside the namespaces.
 const ARENA: &str = "FAULTS_ARENA";
 
-/// Two arenas at once would share two cores.
+/// Serializes fault tests, so that they do not compete for CPU.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Without and with a user namespace: a user other than root needs one.
+/// `unshare` flags to try in order. Users other than root need a user namespace.
 const WAYS: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
 
-/// What an arena is made of.
+/// `unshare` flags that create a test's namespaces.
 const NAMESPACES: [&str; 6] = [
     "--net",
     "--mount",
@@ -29,13 +28,13 @@ const NAMESPACES: [&str; 6] = [
     "--mount-proc",
 ];
 
-/// Everything that a test will ask of its arena.
+/// A shell command that checks for every kernel feature that the tests need.
 const PROBE: &str = "ip link add probe type bridge && ip link add one type veth peer name other \
                      && mount -t tmpfs -o size=1m probe /mnt \
                      && iptables -A INPUT -m statistic --mode random --probability 0.5 -j DROP \
                      && iptables -A INPUT -p tcp -j REJECT --reject-with tcp-reset";
 
-/// Runs the body of the test that is called `test` in an arena, with a directory that is kept if it fails.
+/// Runs the body of the test named `test` in private namespaces, with a directory that is kept on failure.
 pub fn within(test: &str, body: impl FnOnce(&Path)) {
     let _alone = ALONE
         .lock()
@@ -75,7 +74,7 @@ fn is_possible(way: &[&str]) -> bool {
     probe.status().is_ok_and(|status| status.success())
 }
 
-/// Whether the test passed in there.
+/// Re-executes a test in new namespaces, and returns whether it passed.
 fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
     let mut command = Command::new("unshare");
     command
@@ -98,7 +97,7 @@ fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // It ends when this pipe does.
+    // The child exits when this pipe closes.
     let _life = child.stdin.take();
     let (out, err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
     let told = thread::spawn(move || {
@@ -107,7 +106,7 @@ fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
             .map_while(Result::ok)
             .for_each(|line| eprintln!("{line}"))
     });
-    // A name that selects no test would pass too.
+    // Check that the test ran, because a filter that matches nothing also exits successfully.
     let mut has_run = false;
     for line in BufReader::new(out).lines().map_while(Result::ok) {
         has_run |= line.starts_with("test result: ok. 1 passed");
@@ -117,7 +116,7 @@ fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
     child.wait().unwrap().success() && has_run
 }
 
-/// Nobody else would end the first process of its namespace: signals of the terminal do not reach it.
+/// Exits when the parent closes stdin. As PID 1 of its namespace, this process ignores terminal signals.
 fn end_with_the_parent() {
     thread::spawn(|| {
         let _ = stdin().read_to_end(&mut Vec::new());

@@ -1,4 +1,5 @@
-//! What must be there in the end, by a key's first letter. Registers, counters and sets are judged as in the simulator.
+//! Checks each key's final state against its history. The key's first letter selects the check; registers, counters and sets use
+//! the simulator's checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use redynamo::sim::history::{Deed, Op, Outcome, check_appends, check_contexts, c
 
 use super::cluster::Held;
 
-/// What is wrong with a key, if anything is.
+/// Checks a key's final state against its operations.
 pub fn check(key: &[u8], ops: &[Op], held: &Held) -> Result<(), String> {
     match key.first() {
         Some(b'a') => check_set(ops, &held.siblings),
@@ -20,7 +21,7 @@ pub fn check(key: &[u8], ops: &[Op], held: &Held) -> Result<(), String> {
     }
 }
 
-/// Everything that is wrong with what a node holds.
+/// Checks all keys, and returns the violations.
 pub fn check_all<'h>(
     ops: impl Iterator<Item = (&'h Bytes, &'h [Op])>,
     held: &BTreeMap<Bytes, Held>,
@@ -44,7 +45,7 @@ fn number(held: &Held) -> Result<i64, String> {
     }
 }
 
-/// A set in a register: all that was acknowledged, perhaps what is unknown, nothing else.
+/// Checks a set stored in one value: acknowledged elements must be present, in-doubt elements may be, and no others.
 fn check_set(ops: &[Op], held: &BTreeSet<Bytes>) -> Result<(), String> {
     check_appends(ops, held, true)?;
     let added: BTreeSet<&[u8]> = ops.iter().filter_map(|op| word(&op.deed)).collect();
@@ -61,8 +62,8 @@ fn check_set(ops: &[Op], held: &BTreeSet<Bytes>) -> Result<(), String> {
     }
 }
 
-/// Plain writes of one client, one after the other: the last one that was acknowledged is there, or one whose outcome
-/// nobody knows came after it. Older ones may be there as well, written on the other side of a cut, unless `exact`.
+/// Checks one client's sequential writes: the key must hold the last acknowledged value or an in-doubt one. Unless `exact` is
+/// set, older values may remain as siblings after a network partition.
 pub fn check_sequence(ops: &[Op], held: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
     let of = |outcome| ops.iter().filter(move |op| op.outcome == outcome);
     let last = of(Outcome::Done).rfind(|op| changes(op));
@@ -93,7 +94,7 @@ fn changes(op: &Op) -> bool {
     matches!(op.deed, Deed::Set(_) | Deed::Delete)
 }
 
-/// What the only writer of a key reads is what it wrote last, or what nobody knows.
+/// Checks that a key's only writer always reads its last acknowledged write or an in-doubt one.
 pub fn check_own_reads(ops: &[Op]) -> Result<(), String> {
     let mut last = None;
     let mut unknown = BTreeSet::new();
@@ -114,7 +115,7 @@ pub fn check_own_reads(ops: &[Op]) -> Result<(), String> {
     Ok(())
 }
 
-/// Appends of one client: one value, in order.
+/// Checks that one client's appends form a single value in the original order.
 fn check_log(ops: &[Op], held: &BTreeSet<Bytes>) -> Result<(), String> {
     check_set(ops, held)?;
     let certain = ops.iter().all(|op| op.outcome != Outcome::Unknown);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_has_all_that_was_acknowledged_and_nothing_that_was_refused_or_never_added() {
+    fn the_set_checker_rejects_lost_refused_and_unexpected_elements() {
         let deeds = [(add("1;"), DONE), (add("2;"), UNKNOWN), (add("3;"), NOT)];
         for fine in [&["1;"][..], &["1;2;"], &["1;", "2;"]] {
             assert_eq!(verdict("a", &deeds, fine), Ok(()), "{fine:?}");
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_has_exactly_what_nobody_replaced_or_deleted() {
+    fn the_register_checker_rejects_lost_overwritten_and_deleted_values() {
         let put = |value, seen: &[&'static str]| Deed::Put {
             value: text(value),
             seen: seen.iter().map(|v| text(v)).collect(),
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_of_a_sequence_is_there() {
+    fn the_sequence_checker_requires_the_last_acknowledged_write() {
         let deeds = [(set("1"), DONE), (set("2"), DONE), (set("3"), NOT)];
         assert_eq!(verdict("s", &deeds, &["2"]), Ok(()));
         assert_eq!(
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_is_not_there_and_one_reads_what_one_wrote() {
+    fn the_checker_rejects_resurrected_values_and_stale_reads_of_own_writes() {
         let deeds = [(set("1"), DONE), (Deed::Delete, DONE)];
         assert_eq!(verdict("d", &deeds, &[]), Ok(()));
         assert!(verdict("d", &deeds, &["1"]).is_err());
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_one_value_in_order() {
+    fn the_log_checker_rejects_reordered_split_and_lost_appends() {
         let deeds = [(add("1;"), DONE), (add("2;"), DONE)];
         assert_eq!(verdict("l", &deeds, &["1;2;"]), Ok(()));
         for wrong in [&["2;1;"][..], &["1;", "2;"], &["1;"]] {
@@ -286,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_lies_between_what_is_certain_and_what_is_possible() {
+    fn the_counter_checker_allows_only_acknowledged_and_in_doubt_increments() {
         let deeds = ops(&[
             (Deed::Add(3), DONE),
             (Deed::Add(4), UNKNOWN),

@@ -1,5 +1,5 @@
-//! A client as a library would be: one connection at a time, to its own node while that answers, else to another; tries
-//! again what was certainly not done, and nothing else.
+//! A client that behaves like a library: it prefers one node, fails over to others, and retries only commands that certainly had
+//! no effect.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,15 +12,14 @@ use redynamo::sim::history::Outcome;
 use super::logbook::Logbook;
 use super::wire::{Value, Wire};
 
-/// How long an answer may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How often what was not done is tried again, and after how long at first.
+/// The maximum attempts for a refused command, and the initial backoff.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
-/// Connections that are tried before a command counts as not sent.
+/// Connection attempts before a command counts as not sent.
 const DOORS: usize = 8;
 
-/// What came of a command.
+/// The result of a command: a reply, a definite failure or an unknown outcome.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Told {
     Answer(Value),
@@ -37,7 +36,7 @@ impl Told {
         }
     }
 
-    /// What an error says of what was done; none of one that does not say.
+    /// Classifies an error as a definite failure or an unknown outcome. Returns `None` for other errors.
     pub fn of_error(text: String) -> Option<Told> {
         let word = text.split(' ').next().unwrap_or_default();
         match word {
@@ -49,7 +48,6 @@ impl Told {
     }
 }
 
-/// A client and where it is.
 pub struct Client {
     pub number: usize,
     pub rng: Rng,
@@ -57,17 +55,17 @@ pub struct Client {
     addresses: Vec<SocketAddr>,
     home: usize,
     at: usize,
-    /// The node that the client asked last.
+    /// The node that the client last tried to use.
     tried: usize,
-    /// Sent first over every connection.
+    /// A command to send first on every new connection.
     greeting: Option<Vec<String>>,
     wire: Option<Wire>,
-    /// Does not try again and does not leave its node.
+    /// Disables retries and failover.
     stubborn: bool,
 }
 
 impl Client {
-    /// A client whose own node is that of its number.
+    /// Creates a client whose preferred node is `number` modulo the node count.
     pub fn new(number: usize, addresses: &[SocketAddr], rng: Rng, book: &Arc<Logbook>) -> Client {
         let home = number % addresses.len();
         let addresses = addresses.to_vec();
@@ -86,19 +84,19 @@ impl Client {
         }
     }
 
-    /// Stays with its node, and tries once.
+    /// Disables retries and failover.
     pub fn stubborn(mut self) -> Client {
         self.stubborn = true;
         self
     }
 
-    /// Says this first over every connection.
+    /// Sets a command to send first on every new connection.
     pub fn greeting(mut self, words: &[&str]) -> Client {
         self.greeting = Some(words.iter().map(|word| (*word).to_owned()).collect());
         self
     }
 
-    /// A command, counted as one of `kind`.
+    /// Sends a command with retries, and counts its outcome under `kind`.
     pub fn send<A: AsRef<[u8]>>(&mut self, kind: &'static str, args: &[A]) -> Told {
         let began = Instant::now();
         let mut told = self.try_once(kind, args);
@@ -170,7 +168,7 @@ impl Client {
         told
     }
 
-    /// The connection, made anew if need be.
+    /// Returns the connection, reconnecting if necessary.
     fn connect(&mut self) -> Option<&mut Wire> {
         self.tried = self.at;
         for _ in 0..DOORS {
@@ -199,7 +197,7 @@ impl Client {
         }
     }
 
-    /// To another node.
+    /// Drops the connection, and picks a random node unless failover is disabled.
     fn leave(&mut self) {
         self.wire = None;
         if !self.stubborn {
@@ -207,7 +205,7 @@ impl Client {
         }
     }
 
-    /// Back home, or now and then to another node.
+    /// Occasionally switches to a random node, or back to the preferred one.
     fn wander(&mut self) {
         let strays = self.rng.chance(0.01);
         if !self.stubborn && (strays || (self.at != self.home && self.rng.chance(0.05))) {
@@ -217,7 +215,7 @@ impl Client {
     }
 }
 
-/// Contexts and sets are long; what is new stands at the end.
+/// Returns the last 40 characters, which hold the newest part of a long value.
 fn end_of(text: &str) -> String {
     let length = text.chars().count();
     text.chars().skip(length.saturating_sub(40)).collect()

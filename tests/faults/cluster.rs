@@ -1,4 +1,4 @@
-//! Nodes that know each other, on a network that can break.
+//! A cluster on a virtual network with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,27 +12,25 @@ use super::node::Node;
 use super::place::{check_ready, coordinator, holdings, owners};
 use super::wire::{Value, Wire, request};
 
-/// How long after the last fault one waits for a cluster to be whole, and its owners to be equal: three times what is
-/// promised, for machines that do much else. How long it took is told.
+/// The time limit for recovery and convergence after the last fault: three times the target, to allow for busy machines.
 pub const HEALED_WITHIN: Duration = Duration::from_secs(180);
 
-/// In which only owners count, and keys behave as on one Redis.
+/// The database that uses strict quorums, so that its keys behave as on a single Redis.
 pub const STRICT_DATABASE: &str = "1";
 
 /// How many keys are probed for their coordinator: enough that each node has some, whatever its
 /// weight.
 const PROBES: usize = 200;
 
-/// How long one answer may take when nothing is broken.
+/// The reply timeout while no fault is active.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Nodes and their network.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub net: Net,
 }
 
-/// What a read of a key says: its live values, and the one that a plain read shows.
+/// The result of `DYNAMO.GET`: the value that `GET` would return, and all siblings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Held {
     pub value: Option<Bytes>,
@@ -40,7 +38,7 @@ pub struct Held {
 }
 
 impl Cluster {
-    /// As many nodes, serving, whole; the first `small_disks` of them can be filled up.
+    /// Starts `count` nodes and waits until they are ready. The first `small_disks` nodes get disks that can be filled.
     pub fn of(count: usize, small_disks: usize, dir: &Path, words: &[&str]) -> Cluster {
         let net = Net::new(count);
         let node = |number| {
@@ -59,7 +57,7 @@ impl Cluster {
                 node.words.extend(joins(0));
             }
             node.start();
-            // One after the other: the first makes the cluster.
+            // Start the nodes sequentially, because the first founds the cluster.
             let began = Instant::now();
             let answer = |node: &Node| {
                 node.wire(TIMEOUT)
@@ -92,7 +90,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Kills the nodes at these places. Each moves to the place and address before it, and the first to the last.
+    /// Kills the nodes at these indexes, and gives each the index and address of its predecessor in `places`, cyclically.
     pub fn rotate_addresses(&mut self, places: &[usize]) {
         places.iter().for_each(|at| self.nodes[*at].kill());
         for pair in places.windows(2) {
@@ -169,7 +167,7 @@ impl Cluster {
         }
     }
 
-    /// Keys whose owners do not all hold the very same versions, and what they hold, as one node learns from them.
+    /// Queries one node for keys whose replicas differ. Returns each with a description of the difference.
     pub fn differing(&self, node: usize, keys: &[Bytes]) -> Vec<(Bytes, String)> {
         match self.ask_about(node, "DYNAMO.WHERE", keys) {
             Ok(places) => {
@@ -184,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// What keys hold, as one node answers.
+    /// Reads the values and siblings of `keys` through one node.
     pub fn read(&self, node: usize, keys: &[Bytes]) -> Result<BTreeMap<Bytes, Held>, String> {
         let answers = self.ask_about(node, "DYNAMO.GET", keys)?;
         keys.iter()
@@ -193,7 +191,7 @@ impl Cluster {
             .collect()
     }
 
-    /// What is left in a queue of the strict database, as one node answers.
+    /// Reads the remaining elements of a queue in the strict-quorum database.
     pub fn queue(&self, node: usize, key: &Bytes) -> Result<Vec<Bytes>, String> {
         let wire = self.nodes[node].wire(TIMEOUT);
         let left = wire.and_then(|mut wire| {
@@ -209,7 +207,7 @@ impl Cluster {
         }
     }
 
-    /// A node's answers about keys, of whichever database they are.
+    /// Runs `command` for each key in that key's database, and returns the replies.
     fn ask_about(&self, node: usize, command: &str, keys: &[Bytes]) -> Result<Vec<Value>, String> {
         let node = &self.nodes[node];
         let mut answers = vec![Value::Nil; keys.len()];
@@ -236,12 +234,12 @@ impl Cluster {
     }
 }
 
-/// Whether a key is one of the strict database.
+/// Returns whether a key belongs to the strict-quorum database.
 fn is_strict(key: &Bytes) -> bool {
     matches!(key.first(), Some(b'd' | b'l' | b'n'))
 }
 
-/// A context and what it names, of an answer to DYNAMO.GET.
+/// Parses a `DYNAMO.GET` reply into its causal context and values.
 pub fn held(answer: &Value) -> Result<(Bytes, Held), String> {
     let Value::Many(_) = answer else {
         return Err(format!("an answer to DYNAMO.GET: {answer:?}"));
@@ -259,7 +257,7 @@ pub fn held(answer: &Value) -> Result<(Bytes, Held), String> {
     Ok((bytes(answer.field("context")), Held { value, siblings }))
 }
 
-/// Many commands, a few at a time.
+/// Sends requests in pipelines of 100, and returns the replies.
 fn ask(wire: &mut Wire, requests: &[Vec<u8>]) -> std::io::Result<Vec<Value>> {
     let mut answers = Vec::new();
     for some in requests.chunks(100) {

@@ -14,7 +14,7 @@ use super::wire::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What `INFO` says of a node whose scrub has ended, and that has replaced all that was damaged.
+/// The `INFO` lines of a node that has finished scrubbing and repaired all damage.
 const HEALED: [&str; 5] = [
     "scrubbing:0",
     "damaged:0",
@@ -23,11 +23,10 @@ const HEALED: [&str; 5] = [
     "ready:1",
 ];
 
-/// A kind of file of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreFile {
     Table,
-    /// Of the write-ahead log. Only a start reads it.
+    /// A write-ahead log segment.
     Segment,
     Blob,
 }
@@ -38,7 +37,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 impl Node {
-    /// Its files of one kind.
+    /// Returns the node's storage files of one kind, sorted by path.
     pub fn files(&self, kind: StoreFile) -> Vec<PathBuf> {
         let mut files = match kind {
             StoreFile::Table => entries(&self.data().join("rows/keyspaces"))
@@ -52,9 +51,10 @@ impl Node {
         files
     }
 
-    /// Flips one bit of all that is written in its files of a kind, and says where. A running node may delete the file first.
+    /// Flips a random bit in a file of this kind, and returns its location. Returns `None` if no such file exists or the node
+    /// deletes it first.
     pub fn flip_a_bit(&self, kind: StoreFile, rng: &mut Rng) -> Option<String> {
-        // A segment is longer than what is written in it.
+        // Skip the unwritten zeros at the end of a log segment.
         let written = |path: PathBuf| {
             let last = fs::read(&path).ok()?.iter().rposition(|byte| *byte != 0)?;
             Some((path, last as u64 + 1))
@@ -78,7 +78,7 @@ impl Node {
         None
     }
 
-    /// Says whether a scrub has begun.
+    /// Starts a scrub, and returns whether the node accepted the command.
     pub fn begin_scrub(&self) -> bool {
         let told = self
             .wire(TIMEOUT)

@@ -1,4 +1,4 @@
-//! A coordinator whose peer port takes no packets is deposed without learning of it, and still reaches the others.
+//! A coordinator whose incoming peer connections are blocked is replaced without noticing, while it can still reach its peers.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use super::net::{Cut, Layer};
 use super::place::coordinator;
 use super::wire::{Value, Wire};
 
-/// More than a read compares when its coordinator has everything.
+/// More hash fields than a read compares with other replicas when the coordinator considers itself up to date.
 const FIELDS: usize = 17_000;
 
 /// Repeats a command until its outcome is certain.
@@ -28,14 +28,15 @@ fn insist(wire: &mut Wire, line: &str) -> Value {
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn a_deposed_coordinator_answers_nothing_from_its_old_rows() {
+fn a_deposed_coordinator_serves_no_stale_data() {
     within(
-        "deposed::a_deposed_coordinator_answers_nothing_from_its_old_rows",
+        "deposed::a_deposed_coordinator_serves_no_stale_data",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &["--strict-databases", "all"]);
             let [mut old, mut other] =
                 [0, 1].map(|at| cluster.nodes[at].wire(HEALED_WITHIN).unwrap());
-            // Each question has a partition to itself, since the first one there brings the news.
+            // Use a separate partition per read, because the first read in a partition reveals the new coordinator to the old
+            // one.
             let mut partitions = std::collections::BTreeSet::new();
             let mut keys = (0..10_000).map(|n| format!("k{n}")).filter(|key| {
                 let place = other.call(&["DYNAMO.WHERE", key]);

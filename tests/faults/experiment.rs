@@ -1,6 +1,6 @@
-//! Kingsbury's experiment with Riak ("Call me maybe: Riak", 2013): five nodes, a client on each, 2,000 additions to one
-//! register by reading, changing and writing it, while the network is cut in two for a third of the time and heals. Last
-//! write wins loses; siblings that are merged lose nothing; a counter counts exactly.
+//! Reproduces Kingsbury's experiment in "Call me maybe: Riak" (2013). One client on each of five nodes adds to one register by
+//! read-modify-write, 2,000 times in all, while the network partitions and heals. Last-write-wins must lose data; merged siblings
+//! and counters must not.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,34 +24,34 @@ use super::wire::Value;
 
 const NODES: usize = 5;
 const ADDITIONS: u64 = 2_000;
-/// How long a client rests between two of them.
+/// The pause between a client's additions.
 const PACE: Duration = Duration::from_millis(35);
-/// Which part of the additions of a client is made while the network is cut.
+/// The range of additions during which the network is partitioned.
 const CUT_FROM: u64 = ADDITIONS * 3 / 10;
 const CUT_UNTIL: u64 = ADDITIONS * 7 / 10;
-/// What Riak acknowledged, of a hundred, where it lost nothing.
+/// The percentage of writes that Riak acknowledged in the run that lost no data.
 const RIAK: f64 = 97.4;
-/// The nodes on the smaller side of the cut.
+/// The nodes on the minority side of the network partition.
 const FEW: [usize; 2] = [0, 1];
 
-/// How a client adds.
+/// The way in which clients update the shared key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// GET, SET: the last write wins.
+    /// `GET` followed by `SET`: the last write wins.
     Lww,
-    /// DYNAMO.GET, union, DYNAMO.PUT with the context.
+    /// Reads with `DYNAMO.GET`, merges the siblings, and writes with `DYNAMO.PUT` and the causal context.
     Siblings,
-    /// INCR.
+    /// Increments a counter with `INCR`.
     Counter,
 }
 
 const MODES: [Mode; 3] = [Mode::Lww, Mode::Siblings, Mode::Counter];
 
-/// What came of a mode.
+/// The history and final value of one update mode.
 struct Outcomes {
     mode: Mode,
     history: History,
-    /// Additions that were acknowledged while the network was cut, on the smaller and the larger side.
+    /// Unacknowledged and acknowledged additions during the partition, for the minority and the majority side.
     cut: [[AtomicU64; 2]; 2],
     held: Held,
 }
@@ -65,7 +65,7 @@ impl Mode {
         })
     }
 
-    /// One addition: what became of it.
+    /// Performs one addition, and returns its outcome.
     fn add(self, client: &mut Client, word: &Bytes) -> Outcome {
         let key = self.key();
         match self {
@@ -84,7 +84,7 @@ impl Mode {
                         )
                         .outcome()
                 }
-                // What could not be read was not written.
+                // The read failed, so no write was sent.
                 _ => Outcome::NotDone,
             },
             Mode::Siblings => match client.send("read", &[b"DYNAMO.GET", key.as_ref()]) {
@@ -112,9 +112,9 @@ fn words(value: &Bytes) -> impl Iterator<Item = &[u8]> {
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact() {
+fn nothing_is_lost_in_a_network_partition_with_merged_siblings_or_counters() {
     within(
-        "experiment::nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact",
+        "experiment::nothing_is_lost_in_a_network_partition_with_merged_siblings_or_counters",
         |dir| {
             let mut cluster = Cluster::of(NODES, 0, dir, &[]);
             let outcomes = run(&mut cluster, dir);
@@ -148,7 +148,7 @@ fn nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact() {
     );
 }
 
-/// All modes at the same time, on a key each, so that they meet the same faults.
+/// Runs all update modes concurrently on separate keys, so that they experience the same faults.
 fn run(cluster: &mut Cluster, dir: &Path) -> Vec<Outcomes> {
     let begun = AtomicU64::new(0);
     let mut outcomes: Vec<Outcomes> = Vec::new();
@@ -259,7 +259,7 @@ impl Outcomes {
             .count() as u64
     }
 
-    /// How many of all additions are there, and how many that were acknowledged are not.
+    /// Returns the number of additions that survived, and of acknowledged additions that were lost.
     fn survivors_and_lost(&self) -> (u64, u64) {
         if self.mode == Mode::Counter {
             let text = self.held.value.clone().unwrap_or_default();
@@ -302,7 +302,7 @@ impl Outcomes {
     }
 }
 
-/// The checks see what clients could only have made up.
+/// Verifies that the checker rejects histories with fabricated acknowledged writes.
 fn lies_are_found(siblings: &Outcomes, counter: &Outcomes) {
     let lied = |outcomes: &Outcomes, deed: Deed| {
         let mut ops = outcomes.ops().to_vec();

@@ -1,5 +1,5 @@
-//! Values in pages and blobs, which one client of the strict database reads and now and then replaces. Every byte that is read
-//! must be of the last acknowledged version, or of one whose outcome is unknown.
+//! One client reads and occasionally overwrites large values under strict quorums. Each read must exactly match the last
+//! acknowledged version or an in-doubt one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use super::logbook::{Logbook, Phase};
 use super::net::address;
 use super::wire::{Value, Wire};
 
-/// From 4 MiB on a value is a blob.
+/// Values of 4 MiB or more are stored as blob files, and the others in pages.
 const SIZES: [usize; 6] = [100_000, 300_000, 900_000, 4_200_000, 4_300_000, 5_000_000];
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,14 +24,14 @@ struct Versions {
     unknown: BTreeSet<u64>,
 }
 
-/// The large values, with what each may hold.
+/// The permitted versions of each large value.
 pub struct Large(Mutex<[Versions; SIZES.len()]>);
 
 fn key(at: usize) -> String {
     format!("d-large-{at}")
 }
 
-/// A version's number, and noise that follows from it. The noise repeats at a length that divides no page.
+/// Builds a value from the version number and bytes seeded by it. Their period does not divide the page size.
 fn value(at: usize, version: u64) -> Vec<u8> {
     let mut rng = Rng::new(version * SIZES.len() as u64 + at as u64);
     let noise: Vec<u8> = (0..10_007)
@@ -50,7 +50,7 @@ fn connect(node: usize) -> Option<Wire> {
 }
 
 impl Versions {
-    /// Says whether the write was acknowledged.
+    /// Writes a version, and returns whether it was acknowledged.
     fn write(&mut self, node: usize, at: usize, version: u64) -> bool {
         let Some(mut wire) = connect(node) else {
             return false;
@@ -63,7 +63,7 @@ impl Versions {
         self.acknowledged == version
     }
 
-    /// Says whether the read was answered.
+    /// Reads and verifies a value. Returns `Ok(false)` if the node could not serve the read.
     fn read(&self, node: usize, at: usize) -> Result<bool, String> {
         match connect(node).and_then(|mut wire| wire.try_call(&["GET", &key(at)]).ok()) {
             None | Some(Value::Error(_)) => Ok(false),
@@ -111,11 +111,11 @@ impl Large {
         Arc::new(large)
     }
 
-    /// Reads and writes through any of so many nodes until the end.
+    /// Reads and writes through random nodes until the run ends.
     pub fn change(&self, nodes: usize, book: &Logbook, mut rng: Rng) {
         for version in (2..).take_while(|_| book.phase() != Phase::End) {
             sleep(Duration::from_millis(500));
-            // The check takes this lock too, and so waits for the last change.
+            // Verification takes this lock too, so it waits for any running write.
             let mut all = self.0.lock().unwrap();
             if book.phase() != Phase::Work {
                 continue;
@@ -133,7 +133,7 @@ impl Large {
         }
     }
 
-    /// Waits until their owners are equal, and reads them through every node.
+    /// Waits until the replicas converge, then verifies the values through every node.
     pub fn look(&self, cluster: &Cluster) -> Result<(), String> {
         let all = self.0.lock().unwrap();
         cluster.wait_until_equal((0..all.len()).map(|at| key(at).into()).collect())?;
@@ -145,7 +145,7 @@ impl Large {
 }
 
 #[test]
-fn an_old_version_a_flipped_bit_and_a_short_value_are_found() {
+fn the_checker_rejects_stale_corrupt_and_truncated_values() {
     let versions = Versions {
         acknowledged: 3,
         unknown: [2].into(),

@@ -1,30 +1,30 @@
-//! What operators do meanwhile: members leave and come back as new ones, get another weight, and N changes. Whatever is
-//! refused (another change is on its way, a node is not ready) stays staged, and is committed once all is repaired.
+//! Layout changes during faults: members leave and rejoin, and weights and N change. A refused change stays staged, and is
+//! committed after the faults end.
 
 use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::wire::Value;
 
-/// How long a node may take to say whether it can.
+/// The reply timeout for layout commands.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
-    /// Has one node begin a change of layout; whether it is on its way or staged.
+    /// Sends a layout change to node `by`. Returns whether it may have started or been staged.
     pub fn order(&self, by: usize, change: &str) -> bool {
         let Ok(mut wire) = self.nodes[by].wire(TIMEOUT) else {
             return false;
         };
         let words: Vec<&str> = change.split(' ').collect();
         match wire.try_call(&words) {
-            // What is refused for another change's sake is staged all the same.
+            // A change that is refused because another is running remains staged.
             Ok(told) => !told.is_error() || self.is_staged(by),
-            // It may have begun.
+            // Without a reply, assume that the change has started.
             Err(_) => true,
         }
     }
 
-    /// N of the layout in force.
+    /// Returns the current replication factor.
     pub fn replicas(&self) -> Result<usize, String> {
         Ok(self.layout(0)?.field("replicas").int() as usize)
     }
@@ -47,8 +47,7 @@ impl Cluster {
         }
     }
 
-    /// Whether no layout is on its way, nothing is staged and all nodes own something, as far as each knows. What is staged
-    /// begins.
+    /// Succeeds if no layout change is running or staged, and all nodes own partitions. Commits any staged change that it finds.
     pub fn layouts_rest(&self) -> Result<(), String> {
         for at in 0..self.len() {
             let layout = self.layout(at)?;

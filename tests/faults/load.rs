@@ -1,7 +1,7 @@
-//! What clients do all day: registers read, changed and written back with contexts, plain keys, counters; and under strict
-//! quorums keys, logs, counters, queues and locks that have to behave as on one Redis.
+//! The client workload: registers updated with causal contexts, plain keys and counters. Under strict quorums it also uses logs,
+//! queues and locks, which must behave as on a single Redis.
 //!
-//! A key's first letter says what it is; `check` says what must be there in the end.
+//! A key's first letter identifies its workload, and selects its final check in `check`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,16 +24,16 @@ const OWN: u64 = 6;
 const COUNTERS: u64 = 8;
 const QUEUES: u64 = 3;
 
-/// About how long a client rests between commands.
+/// The mean pause between a client's commands.
 const PACE_MS: u64 = 40;
 
 /// The lock in use. A lock whose holder is unknown is abandoned for the next.
 static LOCK: AtomicU64 = AtomicU64::new(0);
 
-/// A client at work.
+/// A client that runs random workload operations.
 pub struct Worker {
     pub client: Client,
-    /// Speaks under strict quorums.
+    /// Whether the client uses the strict-quorum database.
     pub strict: bool,
     written: u64,
 }
@@ -47,7 +47,7 @@ impl Worker {
         }
     }
 
-    /// Works and rests as the logbook says, to the end.
+    /// Runs or pauses according to the shared phase, until the run ends.
     pub fn run(mut self) {
         let book = self.client.book.clone();
         loop {
@@ -90,7 +90,7 @@ impl Worker {
         }
     }
 
-    /// Adds a word to the union of what is there.
+    /// Merges a key's siblings, and writes them back with one new element.
     fn add(&mut self, key: Bytes) {
         let word = self.word();
         let Some((context, seen)) = self.read(&key) else {
@@ -106,7 +106,7 @@ impl Worker {
         self.tell("add", &key, &[b"DYNAMO.PUT", &key, &context, &union], deed);
     }
 
-    /// Replaces or deletes exactly what was read; sometimes writes as if nothing had been.
+    /// Overwrites or deletes the versions that it read. One call in ten writes without reading.
     fn change(&mut self, key: Bytes) {
         let value = self.word();
         let blind = self.client.rng.chance(0.1);
@@ -206,7 +206,7 @@ impl Worker {
         );
     }
 
-    /// Nobody else is told the same.
+    /// Increments a counter, and checks that no other increment returned the same number.
     fn take_a_number(&mut self, key: Bytes) {
         if let Told::Answer(Value::Int(number)) =
             self.tell("strict", &key, &[b"INCR", &key], Deed::Add(1))
@@ -263,7 +263,7 @@ impl Worker {
         }
     }
 
-    /// Sends a command and remembers what became of it.
+    /// Sends a command, and records its outcome in the history.
     fn tell(&mut self, kind: &'static str, key: &Bytes, args: &[&[u8]], deed: Deed) -> Told {
         let began = self.client.book.moment();
         let told = self.client.send(kind, args);
@@ -273,7 +273,7 @@ impl Worker {
         told
     }
 
-    /// A word that nobody else writes.
+    /// Returns a token that is unique across all clients.
     fn word(&mut self) -> Bytes {
         self.written += 1;
         format!("{}.{};", self.client.number, self.written).into()

@@ -1,4 +1,4 @@
-//! What clients did and were told, how often and when; what all threads of a run know of each other.
+//! The history, statistics and coordination state shared by all threads of a run.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,13 +13,13 @@ use redynamo::sim::history::{Deed, History, Op, Outcome};
 
 use super::queue::HandedOut;
 
-/// How long after a fault commands may fail: until everyone has noticed.
+/// Commands may fail for this long after a fault, until all nodes have detected it.
 const DETECTION: Duration = Duration::from_secs(3);
 
-/// Kinds of commands in the strict database, where only owners count.
+/// The command categories that use strict quorums.
 pub const STRICT_KINDS: [&str; 3] = ["strict", "strict read", "lock"];
 
-/// What clients are to do now.
+/// Whether clients should run, pause or exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Phase {
@@ -28,7 +28,7 @@ pub enum Phase {
     End,
 }
 
-/// How often commands came out how.
+/// Command counts by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Counts {
     pub done: u64,
@@ -40,16 +40,16 @@ pub struct Counts {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Tally {
     pub all: Counts,
-    /// Of those that began later than [`DETECTION`] after the last fault, ended before the next one, and were sent to a
-    /// node that reaches as many others, without loss, as a write needs: owners of its key, if only those count.
+    /// Counts only commands that should succeed: they ran between faults, at least [`DETECTION`] after the last one, on a node
+    /// with lossless links to a write quorum.
     pub calm: Counts,
 }
 
-/// Shared by everyone in a run.
+/// The history and statistics shared by all threads of a run.
 pub struct Logbook {
     pub history: Mutex<History>,
     tallies: Mutex<BTreeMap<&'static str, Tally>>,
-    /// Errors that commands failed with, without what differs from one to the next.
+    /// Error counts by message, with digits masked.
     errors: Mutex<BTreeMap<String, u64>>,
     violations: Mutex<Vec<String>>,
     /// A line for every command and every fault.
@@ -59,9 +59,9 @@ pub struct Logbook {
     handed_out: Mutex<HandedOut>,
     began: Instant,
     last_fault: AtomicU64,
-    /// A bit for each node that reaches as many as a write needs.
+    /// A bitmask of the nodes that can reach a sloppy write quorum.
     able: AtomicU64,
-    /// A bit for each node that reaches as many owners of any key.
+    /// A bitmask of the nodes that can reach a strict write quorum for every key.
     able_if_strict: AtomicU64,
     phase: AtomicU8,
     resting: AtomicUsize,
@@ -69,7 +69,7 @@ pub struct Logbook {
 }
 
 impl Logbook {
-    /// A logbook whose lines go into a file in `dir`.
+    /// Creates a logbook that appends to `clients.log` in `dir`.
     pub fn new(dir: &Path) -> Logbook {
         let lines = File::options()
             .create(true)
@@ -94,12 +94,12 @@ impl Logbook {
         }
     }
 
-    /// The next moment in the order of all that happens.
+    /// Returns the next timestamp of the shared logical clock.
     pub fn moment(&self) -> u64 {
         self.history.lock().unwrap().moment()
     }
 
-    /// Remembers what a client did since `began`.
+    /// Records an operation that started at `began` and has just finished.
     pub fn note(&self, client: usize, began: u64, key: &Bytes, deed: Deed, outcome: Outcome) {
         let mut history = self.history.lock().unwrap();
         let ended = history.moment();
@@ -116,7 +116,7 @@ impl Logbook {
         );
     }
 
-    /// Counts a command of a kind that was sent to a node since `began` and has just come out so.
+    /// Counts the outcome of a command that was sent to node `at`.
     pub fn count(&self, kind: &'static str, at: usize, began: Instant, outcome: Outcome) {
         let mut tallies = self.tallies.lock().unwrap();
         let tally = tallies.entry(kind).or_default();
@@ -126,7 +126,7 @@ impl Logbook {
         }
     }
 
-    /// Counts why a command that began at `began` has just failed.
+    /// Counts a failed command under its error message.
     pub fn count_error(&self, kind: &str, at: usize, began: Instant, text: &str) {
         let error: String = text
             .chars()
@@ -159,13 +159,13 @@ impl Logbook {
                 + DETECTION
     }
 
-    /// Something begins or ceases to be broken.
+    /// Records that a fault has just started or ended.
     pub fn fault(&self) {
         self.last_fault
             .store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Which nodes reach as many nodes as a write needs, and which reach as many owners.
+    /// Records which nodes can reach a sloppy write quorum, and which a strict one.
     pub fn set_able(&self, sloppy: &[usize], strict: &[usize]) {
         for (able, nodes) in [(&self.able, sloppy), (&self.able_if_strict, strict)] {
             able.store(
@@ -206,7 +206,7 @@ impl Logbook {
         self.phase.store(phase as u8, Ordering::SeqCst);
     }
 
-    /// How many clients do nothing.
+    /// Returns the number of paused clients.
     pub fn resting(&self) -> &AtomicUsize {
         &self.resting
     }
@@ -223,12 +223,12 @@ impl Logbook {
         self.began.elapsed()
     }
 
-    /// What nobody else may be given.
+    /// Returns the record of counter values and queue elements that clients have received.
     pub fn handed_out(&self) -> MutexGuard<'_, HandedOut> {
         self.handed_out.lock().unwrap()
     }
 
-    /// `client` was told that it has a lock.
+    /// Records that `client` acquired a lock, and reports a violation if the lock is already held.
     pub fn locked(&self, lock: u64, client: usize) {
         if let Some(other) = self.holders.lock().unwrap().insert(lock, client) {
             self.violation(format!(
@@ -256,7 +256,7 @@ impl Counts {
         self.done + self.not_done + self.unknown
     }
 
-    /// How many of a hundred were acknowledged.
+    /// Returns the percentage of acknowledged commands.
     pub fn rate(self) -> f64 {
         100.0 * self.done as f64 / self.total().max(1) as f64
     }

@@ -1,20 +1,18 @@
-//! Real processes under real faults: every node in a network namespace of its own, cut off, slowed, killed, paused,
-//! emptied, filled up, damaged, moved to another's address and given a wrong time,
-//! and members leave, come and own more or less, while clients write; afterwards
-//! everything acknowledged is there, nothing deleted is, and all owners are equal.
+//! Fault injection with real processes, each in its own network namespace. Clients write during network partitions, packet loss,
+//! kills, pauses, disk faults, address swaps, clock skew and layout changes. Afterwards, acknowledged writes must be present,
+//! deleted data must be absent, and replicas must agree.
 //!
-//! Needs Linux, the right to make namespaces (root, or user namespaces), and `ip`, `iptables`, `nsenter`, `unshare`;
-//! wrong times need libfaketime (Debian: packages `iproute2 iptables faketime`).
+//! Requires Linux, root or user namespaces, `ip`, `iptables`, `nsenter` and `unshare`. Clock skew requires libfaketime. On
+//! Debian, install `iproute2 iptables faketime`.
 //!
 //! ```text
 //! cargo test --release --test faults -- --include-ignored       a few minutes of everything
 //! REDYNAMO_SOAK_MINUTES=60 cargo test --release --test faults every_fault -- --ignored --nocapture
 //! ```
 //!
-//! The second soaks for an hour, with a tally every minute and a report at the end, and fails at the first violation;
-//! `REDYNAMO_SEED=n` draws the same faults again (when what happens still depends on the machine), and
-//! `REDYNAMO_SOAK_NODES=n` takes another number of nodes than five. Logs and data of a run that failed are kept where its
-//! last line says.
+//! The soak test prints statistics every minute, and stops at the first violation. `REDYNAMO_SEED=n` repeats a fault sequence,
+//! though not its exact timing. `REDYNAMO_SOAK_NODES=n` sets the node count (default 5). A failed run keeps its logs and data,
+//! and prints their location.
 
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
@@ -53,7 +51,7 @@ mod single_keys;
 #[path = "../common/wire.rs"]
 mod wire;
 
-/// A number from the environment.
+/// Parses an environment variable as a number.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| {
         text.parse()

@@ -1,5 +1,5 @@
-//! Every fault, several at a time, in rounds: clients work while it rages; everything is repaired, clients rest, owners
-//! become equal, and what is there is compared with what was acknowledged.
+//! The soak test. Each round injects overlapping faults under load, ends them, pauses the clients, waits for convergence, and
+//! checks the data against the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,23 +26,23 @@ use super::net::address;
 use super::number;
 use super::old::Old;
 
-/// Clients for each node, besides one of the strict database.
+/// Clients per node, in addition to one strict-quorum client.
 const CLIENTS: usize = 2;
 
 /// Keys that are written at the beginning and never again.
 const KEPT: u64 = 1_000;
-/// How long faults rage before all is repaired and looked at.
+/// The minimum and maximum duration of a round's fault phase.
 const RAGE_MS: (u64, u64) = (15_000, 30_000);
-/// In some rounds it is longer, and so are cuts and pauses: hints run out, buffers are full, and timers have backed off.
+/// The share of rounds with long faults, during which hints run out, buffers fill and timers back off.
 const LONG: f64 = 0.25;
 const LONG_RAGE_MS: (u64, u64) = (60_000, 120_000);
-/// In every such round all keys are looked at, in others those of this round and the last.
+/// All keys are checked once in this many rounds. Other rounds check only recently written keys.
 const ALL_KEYS_EVERY: u64 = 5;
 /// How long a command of unknown outcome may still take effect.
 const UNKNOWN_FOR: Duration = Duration::from_secs(15);
-/// Commands of which one in a thousand is no chance: a soak has as many.
+/// The number of commands needed to judge a failure rate of 0.1 %.
 const MANY: u64 = 10_000;
-/// What a run without any wish takes.
+/// The default duration of a run.
 const ORDINARY: Duration = Duration::from_secs(60);
 
 pub const MENU: &[Fault] = &[
@@ -86,9 +86,9 @@ pub const MENU: &[Fault] = &[
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn every_fault_leaves_what_was_acknowledged_and_brings_nothing_back() {
+fn every_fault_leaves_acknowledged_writes_and_deletions_intact() {
     within(
-        "mixed::every_fault_leaves_what_was_acknowledged_and_brings_nothing_back",
+        "mixed::every_fault_leaves_acknowledged_writes_and_deletions_intact",
         |dir| {
             let time = number("REDYNAMO_SOAK_MINUTES")
                 .map_or(ORDINARY, |minutes| Duration::from_secs(60 * minutes));
@@ -108,7 +108,6 @@ pub fn clock() -> u64 {
         .as_millis() as u64
 }
 
-/// A run.
 struct Run {
     cluster: Cluster,
     book: Arc<Logbook>,
@@ -117,7 +116,7 @@ struct Run {
     nemesis: Nemesis,
     rng: Rng,
     told: Instant,
-    /// How long it took until the cluster was whole, and until owners were equal.
+    /// Per round, the time until all nodes were ready, and until the replicas converged.
     healed: Vec<(Duration, Duration)>,
 }
 
@@ -247,7 +246,7 @@ impl Run {
         }
     }
 
-    /// Waits until all owners are equal and compares what is there with what was acknowledged.
+    /// Waits until the replicas converge, then checks the data against the history.
     fn look(&mut self, everywhere: bool) {
         let ops = self.ops(everywhere);
         let keys: Vec<Bytes> = ops.keys().cloned().collect();
@@ -261,7 +260,7 @@ impl Run {
             Err(why) => return self.book.violation(why),
         }
         for (node, log) in self.cluster.nodes.iter().map(|node| (node, node.log())) {
-            // What a node says when it has noticed a fault of its own.
+            // These log messages indicate that a node detected an internal bug.
             for sign in ["panicked", "had not come"]
                 .into_iter()
                 .filter(|sign| log.contains(sign))
@@ -294,8 +293,8 @@ impl Run {
         }
     }
 
-    /// What all nodes answer, if they answer alike. A command of unknown outcome may be done, or undone, until nobody looks
-    /// after it any more: what differs because of one is read again until then.
+    /// Reads `keys` through all nodes, and returns the values if they agree. Keys with an in-doubt write may disagree for up to
+    /// `UNKNOWN_FOR`.
     fn held_alike(
         &self,
         ops: &BTreeMap<Bytes, Vec<Op>>,
@@ -325,7 +324,7 @@ impl Run {
         }
     }
 
-    /// What was done to the keys that are looked at. Locks come and go.
+    /// Returns the histories of the recently written keys, or of all keys if `everywhere` is set.
     fn ops(&self, everywhere: bool) -> BTreeMap<Bytes, Vec<Op>> {
         let history = self.book.history.lock().unwrap();
         let round = self.book.round();
@@ -344,7 +343,7 @@ impl Run {
         keys.map(|(key, ops)| (key.clone(), ops.to_vec())).collect()
     }
 
-    /// One line.
+    /// Prints a one-line progress report.
     fn tell(&self) {
         let all = self
             .book
@@ -360,7 +359,7 @@ impl Run {
         );
     }
 
-    /// Says what happened; answers what became of commands that nothing stood in the way of.
+    /// Prints the final report, and returns the outcome counts of commands that no fault should have affected.
     fn report(&self) -> Counts {
         let mut all = Counts::default();
         let mut calm = Counts::default();

@@ -1,4 +1,4 @@
-//! What goes wrong: faults drawn from a seed, up to three at a time, each undone after a while.
+//! Injects seeded random faults, up to three at a time, and reverts each after a while.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +13,15 @@ use super::logbook::Logbook;
 use super::net::{Cut, Layer, between};
 use super::node::Node;
 
-/// Faults at a time.
+/// The maximum number of concurrent faults.
 const AT_ONCE: usize = 3;
-/// Nodes that are killed, paused or emptied at a time, but for a blackout.
+/// The maximum number of nodes that are killed, paused or wiped at once, unless the whole cluster is killed.
 const OUT_AT_ONCE: usize = 2;
-/// N of every cluster.
+/// The initial replication factor.
 const REPLICAS: usize = 3;
-/// How long a node may take to do without a restart once its disk has room again.
+/// The time in which a node should recover without a restart once its disk has free space.
 const DISK_RECOVERS_WITHIN: Duration = Duration::from_secs(15);
 
-/// What can go wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     Partition,
@@ -32,34 +31,34 @@ pub enum Fault {
     Pause,
     Clock,
     Wipe,
-    /// To an older disk.
+    /// Replaces a node's data directory with an older copy.
     Rollback,
     FullDisk,
-    /// From a megabyte to twice the reserve stays free.
+    /// Fills a disk, leaving between 1 MB and twice the node's reserve free.
     NearlyFullDisk,
     FlippedBit(StoreFile),
     /// Two or more nodes restart at each other's addresses.
     Addresses,
-    /// Of a member that gives away what it has, and comes back as a new one.
+    /// A member transfers its data, leaves, and rejoins as a new member.
     Leave,
-    /// Of one that is to own more or less than before.
+    /// Changes a member's weight, and so its share of the partitions.
     Weight,
-    /// Of all keys.
+    /// Changes the replication factor.
     Owners,
 }
 
-/// Which ways a partition cuts.
+/// The shape of a network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pattern {
-    /// Two groups, as equal as can be.
+    /// Two groups of nearly equal size.
     Halves,
-    /// One node alone.
+    /// One node is isolated from all others.
     Alone,
-    /// Two groups and one node that both see.
+    /// Two separated groups, and one node that reaches both.
     Bridge,
-    /// One group is not heard by the other.
+    /// Packets between two groups are dropped in one direction only.
     OneWay,
-    /// Each sees its neighbours only.
+    /// Each node reaches only its two neighbours.
     Ring,
 }
 
@@ -72,7 +71,7 @@ pub const PATTERNS: [Pattern; 5] = [
 ];
 
 impl Pattern {
-    /// The ways that it cuts between nodes in the order of `nodes`.
+    /// Returns the (sender, receiver) pairs to block. The order of `nodes` determines the groups.
     pub fn ways(self, nodes: &[usize]) -> Vec<(usize, usize)> {
         let group = |part: &[usize]| part.to_vec();
         let (first, rest) = nodes.split_first().unwrap();
@@ -105,13 +104,13 @@ impl Pattern {
     }
 }
 
-/// How a fault ends.
+/// The action that reverts a fault.
 enum Undo {
     Mend(u64),
     Start(usize),
     GoOn(usize),
     Free(usize),
-    /// Of the damaged node, wherever it is by then.
+    /// Scrubs the damaged node, even if its address has changed.
     Scrub,
     Nothing,
 }
@@ -121,31 +120,32 @@ struct Active {
     undo: Undo,
 }
 
-/// The source of faults of a run.
+/// The fault injector of a run.
 pub struct Nemesis {
     rng: Rng,
     book: Arc<Logbook>,
     active: Vec<Active>,
     menu: Vec<Fault>,
-    /// The node that was wiped, rolled back or damaged since all owners were last equal. A second one could lose the last copy.
+    /// The node that was wiped, rolled back or damaged since the replicas last converged. Losing a second node's data could
+    /// destroy the last copy.
     forgot: Option<usize>,
-    /// That node was damaged. A snapshot of it would bring the damage back unnoticed.
+    /// Whether the node in `forgot` has corrupt files. A snapshot of it would reintroduce the corruption unnoticed.
     is_damaged: bool,
-    /// Another layout was ordered since layouts last rested.
+    /// Whether a layout change was requested since the layout was last stable.
     changing: bool,
-    /// N, as it was when layouts last rested.
+    /// The replication factor of the last stable layout.
     replicas: usize,
-    /// Cuts and pauses may last for more than a minute.
+    /// Whether network partitions and pauses may last longer than a minute.
     long: bool,
-    /// The node that was told to leave since layouts last rested.
+    /// The node that was asked to leave since the layout was last stable.
     leaver: Option<usize>,
     pub counts: BTreeMap<Fault, u64>,
-    /// Nodes that wanted a restart after their disk had been full.
+    /// The number of restarts that nodes needed to recover from a full disk.
     pub restarts_for_disks: u64,
 }
 
 impl Nemesis {
-    /// Draws from `menu`, in which a fault may stand several times.
+    /// Creates an injector that picks faults from `menu`. Repeating an entry increases its probability.
     pub fn new(rng: Rng, menu: &[Fault], book: &Arc<Logbook>) -> Nemesis {
         Nemesis {
             rng,
@@ -163,7 +163,7 @@ impl Nemesis {
         }
     }
 
-    /// Whether what goes wrong next may last for more than a minute.
+    /// Sets whether subsequent faults may last longer than a minute.
     pub fn last_long(&mut self, long: bool) {
         self.long = long;
     }
@@ -183,7 +183,7 @@ impl Nemesis {
         }
     }
 
-    /// Everything is repaired, and waits until the cluster is whole; how long that took.
+    /// Reverts all faults, waits for the cluster to recover, and returns the recovery time.
     pub fn heal(&mut self, cluster: &mut Cluster) -> Result<Duration, String> {
         self.undo(cluster, Instant::now() + Duration::from_secs(3_600));
         cluster.nodes.iter_mut().for_each(|node| node.set_clock(0));
@@ -192,7 +192,7 @@ impl Nemesis {
         self.book.line(format_args!("HEALED"));
         let began = Instant::now();
         self.let_layouts_rest(cluster)?;
-        // Only damage needs a scrub, which nodes of 0.2.0 do not know.
+        // Scrub only if bit flips are enabled, because 0.2.0 nodes do not support scrubbing.
         let damages = |fault: &Fault| matches!(fault, Fault::FlippedBit(_));
         let scrubbed = if self.menu.iter().any(damages) {
             cluster.scrub()
@@ -204,7 +204,7 @@ impl Nemesis {
         healed.map(|_| began.elapsed())
     }
 
-    /// Waits until no layout change is under way, and the node that left is a member again.
+    /// Waits until no layout change is in progress, and any node that left has rejoined.
     fn let_layouts_rest(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         let began = Instant::now();
         while let Err(why) = cluster.layouts_rest() {
@@ -220,7 +220,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// All owners are equal: whatever any of them loses is somewhere else.
+    /// Records that the replicas have converged, so that one node may safely lose its data again.
     pub fn all_is_equal(&mut self) {
         self.forgot = None;
         self.is_damaged = false;
@@ -228,7 +228,7 @@ impl Nemesis {
 
     fn strike(&mut self, cluster: &mut Cluster) {
         let fault = *self.rng.pick(&self.menu).unwrap();
-        // Drawn whether it can be done or not, so that the next draw does not depend on it.
+        // Draw all random values even if the fault is skipped, so that the sequence stays reproducible.
         let order = self.order(cluster.len());
         let time = self.span(500, 8_000);
         let amount = self.rng.below(1_000);
@@ -236,7 +236,7 @@ impl Nemesis {
             && matches!(fault, Fault::Partition | Fault::Pause)
             && amount.is_multiple_of(2);
         let time = if lasts { time * 12 } else { time };
-        // Whatever breaks from here on is no surprise.
+        // Record the fault first, so that failures during its injection count as expected.
         self.book.fault();
         let Some((undo, told)) = self.commit(cluster, fault, &order, amount) else {
             return;
@@ -256,7 +256,7 @@ impl Nemesis {
         self.tell_who_is_able(cluster);
     }
 
-    /// Does it, if it can be done now.
+    /// Injects a fault if the cluster's state allows it. Returns its undo actions and a description.
     fn commit(
         &mut self,
         cluster: &mut Cluster,
@@ -295,7 +295,7 @@ impl Nemesis {
                 let node = &mut cluster.nodes[order[0]];
                 let off = wrong_by(amount);
                 node.set_clock(off);
-                // It stays wrong until it is set again.
+                // The clock stays skewed until it is set again.
                 Some((vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
             }
             Fault::Wipe | Fault::Rollback | Fault::FlippedBit(_) if self.forgot.is_some() => None,
@@ -303,7 +303,7 @@ impl Nemesis {
                 let node = &mut cluster.nodes[able?];
                 node.kill();
                 node.wipe();
-                // What it was before is another node's.
+                // The snapshot belongs to the node's previous incarnation.
                 node.drop_snapshot();
                 Some((self.forgetful(node, "wiped"), node.name.clone()))
             }
@@ -335,7 +335,7 @@ impl Nemesis {
         }
     }
 
-    /// Flips a bit below a node that runs, or that is killed for it.
+    /// Flips a bit in a node's files, and either kills the node or schedules a scrub.
     fn damage(
         &mut self,
         node: &mut Node,
@@ -355,7 +355,7 @@ impl Nemesis {
         }
     }
 
-    /// One of the nodes returns at once, at the address of a member that is still away.
+    /// Rotates node addresses. One node restarts immediately, at the address of a member that is still down.
     fn rotate_addresses(
         &mut self,
         cluster: &mut Cluster,
@@ -385,7 +385,7 @@ impl Nemesis {
         ))
     }
 
-    /// Cuts the network, and orders the change on one side of the cut.
+    /// Partitions the network, and requests a layout change on one side.
     fn change_layout_under_a_cut(
         &mut self,
         cluster: &mut Cluster,
@@ -404,7 +404,7 @@ impl Nemesis {
         Some((undo, format!("{change}, under {cut}")))
     }
 
-    /// Has one node tell all of another layout. It takes as long as it takes: nothing is to be undone.
+    /// Requests a layout change through one node. This fault needs no undo action.
     fn change_layout(
         &mut self,
         cluster: &Cluster,
@@ -414,11 +414,11 @@ impl Nemesis {
     ) -> Option<(Vec<Undo>, String)> {
         let [by, about] = [order.first()?, order.last()?].map(|at| &cluster.nodes[*at]);
         let change = match fault {
-            // The others must be as many as there are replicas.
+            // At least N nodes must remain.
             Fault::Leave if self.leaver.is_some() || cluster.len() <= REPLICAS => return None,
             Fault::Leave => format!("DYNAMO.LEAVE {}", about.name),
             Fault::Weight => format!("DYNAMO.WEIGHT {} {}", about.name, 1 + amount % 3),
-            // R and W of two meet in both.
+            // Quorums with R = W = 2 overlap for both N = 2 and N = 3.
             _ => format!("DYNAMO.REPLICAS {}", REPLICAS as u64 - amount % 2),
         };
         if !cluster.order(by.number, &change) {
@@ -459,7 +459,7 @@ impl Nemesis {
                 }
                 Undo::GoOn(node) => cluster.nodes[node].go_on(),
                 Undo::Free(node) => cluster.nodes[node].free_disk(),
-                // If it does not answer, it is scrubbed when all is repaired.
+                // If the node is unreachable, it is scrubbed at the end of the round.
                 Undo::Scrub => _ = self.forgot.map(|node| cluster.nodes[node].begin_scrub()),
                 Undo::Nothing => {}
             }
@@ -468,9 +468,9 @@ impl Nemesis {
         self.tell_who_is_able(cluster);
     }
 
-    /// Nodes that are well and reach another that is, both ways: with R and W of two that is enough. A node that has
-    /// forgotten votes only once it has heard the others, by rule 6 (amnesia). While the layout changes, the future owners
-    /// must answer too, by rule 5 (ownership change), and they may be any nodes.
+    /// Records which nodes can reach a quorum. With R = W = 2, one healthy peer is enough. A node that lost data votes only after
+    /// it has synchronized, by rule 6 (amnesia). During a layout change the future owners, which may be any nodes, must reply
+    /// too, by rule 5 (ownership change).
     fn tell_who_is_able(&self, cluster: &Cluster) {
         let busy = self.busy();
         let is_well = |node: &usize| {
@@ -483,7 +483,7 @@ impl Nemesis {
         let reached = |node: usize| well.iter().filter(|other| meet(node, **other)).count();
         let mut able = well.clone();
         able.retain(|node| reached(*node) >= needed);
-        // Any node may own a key. So all must reach each other, but for one where a quorum leaves out one owner.
+        // Any node may own a key, so strict quorums need all nodes connected, or all but one if N = 3 and the layout is stable.
         let may_lack_one = !self.changing && self.replicas == REPLICAS;
         let lacking = (0..cluster.len())
             .filter(|_| may_lack_one)
@@ -545,7 +545,7 @@ impl Nemesis {
         }
     }
 
-    /// Nodes that are out, or whose disk is full.
+    /// Returns the nodes that are down, paused or have a full disk.
     fn busy(&self) -> Vec<usize> {
         let node = |active: &Active| match active.undo {
             Undo::Start(node) | Undo::GoOn(node) | Undo::Free(node) => Some(node),
@@ -566,7 +566,7 @@ impl Nemesis {
 }
 
 fn partition(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>, String) {
-    // Halves are what hurts most.
+    // Favour an even split, which is the most disruptive partition.
     let pattern = *PATTERNS
         .get(amount as usize % 7)
         .unwrap_or(&Pattern::Halves);
@@ -588,7 +588,7 @@ fn partition(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>,
     )
 }
 
-/// Packets of one node, or of all, get lost: 5 to 30 %.
+/// Drops 5 to 30 % of the packets of one node or of all nodes.
 fn loss(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>, String) {
     let part = 0.05 + 0.25 * (amount / 2) as f64 / 500.0;
     let all: Vec<Vec<usize>> = order.iter().map(|node| vec![*node]).collect();
@@ -608,7 +608,7 @@ fn loss(cluster: &mut Cluster, order: &[usize], amount: u64) -> (Vec<Undo>, Stri
     )
 }
 
-/// Up to an hour, most often far less.
+/// Returns a clock offset in milliseconds: up to an hour, but usually far less.
 fn wrong_by(amount: u64) -> i64 {
     let most = [300, 2_000, 60_000, 3_600_000][amount as usize % 4];
     let off = (amount / 8) as i64 * most / 125;

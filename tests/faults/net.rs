@@ -1,5 +1,5 @@
-//! A bridge with one namespace for each node, and what is broken between them. Clients sit on the bridge and reach every
-//! node whatever is cut.
+//! A Linux bridge with one network namespace per node, and iptables rules that inject faults between nodes. Clients can always
+//! reach every node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,36 +10,34 @@ use std::time::{Duration, Instant};
 
 use super::arena::{tool, tool_with};
 
-/// Port for clients of every node.
+/// The client port of every node.
 pub const PORT: u16 = 6379;
-/// Port for peers of every node.
 pub const PEER_PORT: u16 = 16379;
-/// Where every node says how it is.
 pub const ADMIN_PORT: u16 = 26379;
 
-/// What becomes of packets on a way.
+/// The effect of a network fault on packets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Cut {
-    /// They vanish.
+    /// Drops all packets silently.
     Swallow,
-    /// Their sender is told that the connection is gone.
+    /// Rejects packets with a TCP reset.
     Reset,
-    /// Those to the peer port vanish: the receiver still calls the sender.
+    /// Drops only packets to the peer port, so the receiver can still connect to the sender.
     Calls,
-    /// As many of them vanish.
+    /// Drops this fraction of the packets.
     Lose(f64),
 }
 
-/// Ways, from one node to another, that are cut alike.
+/// A network fault, and the (sender, receiver) pairs that it affects.
 #[derive(Debug, Clone)]
 pub struct Layer {
     pub ways: Vec<(usize, usize)>,
     pub cut: Cut,
 }
 
-/// The network of as many nodes.
+/// The virtual network of a cluster.
 pub struct Net {
-    /// Processes that do nothing but be in a namespace.
+    /// Idle processes that keep the network namespaces alive.
     holders: Vec<Child>,
     layers: BTreeMap<u64, Layer>,
     next: u64,
@@ -104,12 +102,12 @@ impl Net {
         }
     }
 
-    /// The file that is a node's namespace.
+    /// Returns the path of a node's network namespace.
     pub fn namespace(&self, node: usize) -> PathBuf {
         format!("/proc/{}/ns/net", self.holders[node].id()).into()
     }
 
-    /// Cuts, until it is mended.
+    /// Applies a network fault, and returns the id with which to remove it.
     pub fn cut(&mut self, layer: Layer) -> u64 {
         self.next += 1;
         self.layers.insert(self.next, layer);
@@ -130,7 +128,7 @@ impl Net {
             .any(|layer| layer.ways.contains(&(from, to)))
     }
 
-    /// A node drops what it would receive: so each way is cut by itself.
+    /// Installs the iptables rules. They filter at the receiver, so each direction can be blocked separately.
     fn apply(&self) {
         for node in 0..self.holders.len() {
             let mut rules = "*filter\n:INPUT ACCEPT\n:FORWARD ACCEPT\n:OUTPUT ACCEPT\n".to_owned();
@@ -175,17 +173,16 @@ impl Cut {
     }
 }
 
-/// A node's address.
 pub fn ip(node: usize) -> IpAddr {
     Ipv4Addr::new(10, 77, 0, 1 + node as u8).into()
 }
 
-/// Where a node serves clients.
+/// Returns a node's client address.
 pub fn address(node: usize) -> SocketAddr {
     (ip(node), PORT).into()
 }
 
-/// All ways between nodes of different groups.
+/// Returns all (sender, receiver) pairs of nodes in different groups.
 pub fn between(groups: &[Vec<usize>]) -> Vec<(usize, usize)> {
     let mut ways = Vec::new();
     for (at, group) in groups.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A node as a process in a namespace, with a disk that can fill up and a clock that can be wrong.
+//! A node process in a network namespace, with a fillable disk and an adjustable clock.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -12,18 +12,17 @@ use super::net::{ADMIN_PORT, PEER_PORT, PORT, address, ip};
 use super::program::with_test_settings;
 use super::wire::Wire;
 
-/// Room for a node's data where the disk is to fill up.
+/// The tmpfs size for nodes whose disk can be filled.
 const SMALL_DISK: &str = "size=160m";
 
-/// How long a node may take to say how it is.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where Debian has it, by architecture.
+/// The subdirectories of `/usr/lib` to search for libfaketime.
 const FAKETIME: [&str; 3] = ["x86_64-linux-gnu", "aarch64-linux-gnu", ""];
 
 /// A node's directory and arguments, and its process while it runs.
 pub struct Node {
-    /// Its place in the cluster, which decides its address.
+    /// The node's index in the cluster, which determines its address.
     pub number: usize,
     pub name: String,
     home: PathBuf,
@@ -31,13 +30,13 @@ pub struct Node {
     log: PathBuf,
     small_disk: bool,
     faketime: PathBuf,
-    /// Directives besides those of its place.
+    /// Extra command-line arguments.
     pub words: Vec<String>,
     child: Option<Child>,
 }
 
 impl Node {
-    /// A node that is not running yet, below `parent`.
+    /// Configures a node with a directory under `parent`, without starting it.
     pub fn new(
         number: usize,
         parent: &Path,
@@ -77,7 +76,7 @@ impl Node {
         node
     }
 
-    /// Starts the process; whether it serves is not waited for.
+    /// Starts the process without waiting for it to serve clients.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
         let mut log = File::options()
@@ -123,15 +122,15 @@ impl Node {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Its exit status, if it has ended by itself.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child
             .as_mut()
             .and_then(|child| child.try_wait().unwrap())
     }
 
-    /// Whether its last life ended before it served, since its disk was full: one line says so, and
-    /// its supervisor starts it again. Once it serves it must outlive that.
+    /// Returns whether the last start failed on a full disk. That is acceptable, but a node that is already serving must survive
+    /// a full disk.
     pub fn found_no_room_to_start(&self) -> bool {
         let log = self.log();
         let life = log.rsplit("---- started").next().unwrap_or_default();
@@ -139,7 +138,7 @@ impl Node {
             && !life.contains("Ready to accept connections")
     }
 
-    /// Whether its last life ended since it is no member any more: it has left, or was killed before it knew that it had.
+    /// Returns whether the process last exited because the node had left or been removed from the cluster.
     pub fn has_left(&self) -> bool {
         let log = self.log();
         let life = log.rsplit("---- started").next().unwrap_or_default();
@@ -155,7 +154,7 @@ impl Node {
         self.child.is_some()
     }
 
-    /// SIGKILL, which a paused process hears too.
+    /// Kills the process with SIGKILL, even if it is paused.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -163,7 +162,7 @@ impl Node {
         }
     }
 
-    /// Returns when none of its threads runs any more.
+    /// Sends SIGSTOP, and waits until all threads have stopped.
     pub fn pause(&self) {
         self.signal("STOP");
         let Some(child) = &self.child else { return };
@@ -191,14 +190,14 @@ impl Node {
 
     fn signal(&self, name: &str) {
         if let Some(child) = &self.child {
-            // It may just have ended by itself, which others notice.
+            // Ignore failure: the process may just have exited, which is detected elsewhere.
             let _ = Command::new("kill")
                 .args([&format!("-{name}"), &child.id().to_string()])
                 .status();
         }
     }
 
-    /// Exchanges addresses with another node, and the lists of addresses to join. Neither must run.
+    /// Swaps addresses and join lists with another node. Both nodes must be stopped.
     pub fn swap_addresses(&mut self, other: &mut Node) {
         assert!(!self.runs() && !other.runs());
         std::mem::swap(&mut self.number, &mut other.number);
@@ -206,13 +205,13 @@ impl Node {
         std::mem::swap(&mut self.words, &mut other.words);
     }
 
-    /// Loses all data; it must not run.
+    /// Deletes the data directory. The node must be stopped.
     pub fn wipe(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
         let _ = fs::remove_dir_all(self.data());
     }
 
-    /// Keeps a copy of its data as it is now; it must not run.
+    /// Saves a copy of the data directory. The node must be stopped.
     pub fn take_snapshot(&self) {
         assert!(self.child.is_none(), "{} runs", self.name);
         self.drop_snapshot();
@@ -227,13 +226,13 @@ impl Node {
         self.snapshot().exists()
     }
 
-    /// Puts its data back to what they were; it must not run.
+    /// Restores the data directory from the snapshot. The node must be stopped.
     pub fn roll_back(&mut self) {
         self.wipe();
         copy(&self.snapshot(), &self.data());
     }
 
-    /// Takes all room that is left on its disk, which must be a small one.
+    /// Fills the node's tmpfs completely.
     pub fn fill_disk(&self) {
         assert!(
             self.small_disk,
@@ -242,11 +241,11 @@ impl Node {
         );
         let mut ballast = File::create(self.ballast()).unwrap();
         while ballast.write_all(&[0; 1 << 16]).is_ok() {}
-        // Whatever is left of the last block.
+        // Fill the remainder of the last block.
         while ballast.write_all(&[0; 64]).is_ok() {}
     }
 
-    /// Takes all but so many bytes of that room.
+    /// Fills the node's tmpfs until at most `left` bytes are free.
     pub fn nearly_fill_disk(&self, left: u64) {
         assert!(self.small_disk, "{} has no small disk", self.name);
         let free = || rustix::fs::statvfs(&self.home).map_or(0, |it| it.f_bavail * it.f_frsize);
@@ -262,7 +261,7 @@ impl Node {
         self.small_disk
     }
 
-    /// How far its wall clock is off, in milliseconds.
+    /// Sets the offset of the node's wall clock in milliseconds.
     pub fn set_clock(&mut self, ms: i64) {
         let sign = if ms < 0 { '-' } else { '+' };
         let whole = ms.unsigned_abs();
@@ -275,7 +274,7 @@ impl Node {
         fs::rename(next, self.clock()).unwrap();
     }
 
-    /// Data and ballast; the data must outlive a small disk.
+    /// Copies the data directory out of the tmpfs, so that it can be inspected after the test.
     pub fn keep_data(&self) {
         if self.small_disk {
             self.free_disk();
@@ -288,7 +287,7 @@ impl Node {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Writes a line into its log.
+    /// Appends a marker line to the node's log.
     pub fn note(&self, line: &str) {
         let log = File::options().create(true).append(true).open(&self.log);
         let _ = log.and_then(|mut log| writeln!(log, "---- {line}"));
@@ -298,13 +297,13 @@ impl Node {
         Wire::dial(address(self.number), timeout)
     }
 
-    /// Whether it holds what it should and its store takes writes, as it says itself.
+    /// Returns whether the node reports that it has caught up and accepts writes.
     pub fn is_ready(&self) -> bool {
         self.page("/metrics")
             .is_ok_and(|page| page.contains("\nredynamo_ready 1\n"))
     }
 
-    /// The whole answer of its admin port.
+    /// Returns the full HTTP response for `path` on the admin port.
     pub fn page(&self, path: &str) -> std::io::Result<String> {
         let mut stream =
             TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_TIMEOUT)?;
@@ -344,7 +343,7 @@ impl Drop for Node {
 }
 
 fn copy(from: &Path, to: &Path) {
-    // Write-ahead log segments are mostly holes.
+    // Write-ahead log segments are sparse files.
     let _ = Command::new("cp")
         .args(["-a", "--sparse=always"])
         .arg(from)

@@ -1,5 +1,5 @@
-//! Collections that were there before anything went wrong, large beside small, and change a little all the time. What was added
-//! and never removed has to be in them whenever all is repaired, and what was removed has to be gone.
+//! Large and small sets that exist before the first fault and change continuously. After each recovery, added members must be
+//! present and removed members absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,9 +13,9 @@ use super::cluster::{Cluster, HEALED_WITHIN};
 use super::logbook::{Logbook, Phase};
 use super::wire::{Value, Wire};
 
-/// How many members they begin with.
+/// The initial member count of each set.
 const SIZES: [u64; 8] = [3, 3, 40, 40, 700, 700, 6_000, 20_000];
-/// Members that one command adds at the beginning.
+/// Members per `SADD` during the initial load.
 const AT_ONCE: u64 = 500;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,7 +33,7 @@ pub struct Old {
 }
 
 fn key(at: usize) -> String {
-    // Every other one in one slot, and so in one leaf of the Merkle tree.
+    // Half of the sets share one slot, and therefore one Merkle tree leaf.
     if at.is_multiple_of(2) {
         format!("{{old}}{at}")
     } else {
@@ -69,12 +69,12 @@ impl Old {
         })
     }
 
-    /// Adds and removes members one by one until the end; what is not answered is not counted.
+    /// Adds and removes single members until the run ends. Members with an unknown outcome are not checked.
     pub fn change(&self, addresses: &[SocketAddr], mut rng: Rng) {
         let mut next = 1_000_000;
         while self.book.phase() != Phase::End {
             sleep(Duration::from_millis(20));
-            // The check takes this lock too, and so waits for the last change.
+            // Verification takes this lock too, so it waits for any running write.
             let mut known = self.known.lock().unwrap();
             if self.book.phase() != Phase::Work {
                 continue;
@@ -98,13 +98,13 @@ impl Old {
                     there.remove(&member);
                     gone.insert(member);
                 }
-                // It may be done, or not.
+                // The outcome is unknown, so stop checking this member.
                 _ => drop(there.remove(&member)),
             }
         }
     }
 
-    /// Compares them with what is known, at every node. They are given time to become equal.
+    /// Checks the sets' members through every node, allowing time for convergence.
     pub fn look(&self, cluster: &Cluster) {
         let known = self.known.lock().unwrap();
         let began = Instant::now();

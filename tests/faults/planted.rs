@@ -1,4 +1,4 @@
-//! Runs that must fail: what a cluster was told to lose, and owners that differ, are found by the same checks.
+//! Verifies that the checkers detect deliberately lost writes and diverged replicas.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -17,13 +17,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_found() {
+fn the_checkers_detect_lost_writes_and_diverged_replicas() {
     within(
-        "planted::a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_found",
+        "planted::the_checkers_detect_lost_writes_and_diverged_replicas",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &[]);
             let mut history = History::default();
-            // Where a node begins to coordinate it asks others first.
+            // Use keys that node-1 already coordinates, because a takeover would have to contact its peers.
             let mut wire = cluster.nodes[0].wire(TIMEOUT).unwrap();
             let its_own = |id: &u64| {
                 coordinator(&wire.call(&["DYNAMO.WHERE", &format!("s{id}")])).unwrap() == "node-1"
@@ -37,8 +37,8 @@ fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_
                 ways: between(&[vec![0], vec![1, 2]]),
                 cut: Cut::Swallow,
             });
-            // Until it has noticed that nobody else is there: what it still sends before waits in the kernel, outlives the
-            // process, and arrives once the ways are mended.
+            // Wait until node-1 detects the partition. Writes sent earlier would survive the kill in kernel buffers, and arrive
+            // when the network heals.
             sleep(Duration::from_secs(4));
             for key in &keys {
                 let words = [

@@ -1,4 +1,4 @@
-//! Faults do what they are called: otherwise a run that finds nothing would mean nothing.
+//! Verifies that each injected fault takes effect, so that a passing run is meaningful.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -17,14 +17,13 @@ use super::net::{Cut, Layer, Net, PORT, between, ip};
 use super::number;
 use super::wire::{Value, Wire};
 
-/// Long for a local network, and short for a test.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn partitions_cut_the_ways_that_they_name_and_no_others() {
+fn network_partitions_block_exactly_the_specified_links() {
     within(
-        "probes::partitions_cut_the_ways_that_they_name_and_no_others",
+        "probes::network_partitions_block_exactly_the_specified_links",
         |_| {
             let mut net = Net::new(5);
             let nodes = [2, 0, 4, 1, 3];
@@ -34,7 +33,7 @@ fn partitions_cut_the_ways_that_they_name_and_no_others() {
                     ways: ways.clone(),
                     cut: Cut::Swallow,
                 });
-                // An answer to a ping needs both ways.
+                // A probe needs both directions of a link.
                 let cut: BTreeSet<_> = ways
                     .iter()
                     .flat_map(|(a, b)| [(*a, *b), (*b, *a)])
@@ -56,13 +55,13 @@ fn partitions_cut_the_ways_that_they_name_and_no_others() {
 }
 
 #[test]
-fn a_partition_has_as_many_ways_as_its_picture() {
+fn each_partition_pattern_blocks_the_expected_number_of_links() {
     let ways = |pattern: Pattern| pattern.ways(&[0, 1, 2, 3, 4]).len();
     let counts = PATTERNS.map(ways);
     assert_eq!(counts, [12, 8, 8, 6, 10], "{PATTERNS:?}");
 }
 
-/// Pings between all nodes, at the same time.
+/// Probes TCP connectivity between all pairs of nodes concurrently.
 fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
     let ways = (0..5)
         .flat_map(|a| (0..5).map(move |b| (a, b)))
@@ -89,9 +88,9 @@ fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
+fn pause_wipe_full_disk_and_clock_skew_faults_take_effect() {
     within(
-        "probes::nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time",
+        "probes::pause_wipe_full_disk_and_clock_skew_faults_take_effect",
         |dir| {
             let mut cluster = Cluster::of(3, 1, dir, &[]);
             has_its_own_time(&mut cluster);
@@ -111,13 +110,13 @@ fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn flipped_bits_are_noticed_and_addresses_change_hands() {
+fn bit_flip_and_address_rotation_faults_take_effect() {
     within(
-        "probes::flipped_bits_are_noticed_and_addresses_change_hands",
+        "probes::bit_flip_and_address_rotation_faults_take_effect",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &[]);
             let large = Large::begin(&cluster);
-            // The first scrub turns the log into tables.
+            // Damage the log first, because the first scrub flushes it to tables.
             for (at, kind) in [StoreFile::Segment, StoreFile::Table, StoreFile::Blob]
                 .into_iter()
                 .enumerate()
@@ -128,7 +127,7 @@ fn flipped_bits_are_noticed_and_addresses_change_hands() {
                     sleep(Duration::from_millis(100));
                 }
                 node.kill();
-                // Several, since one in the last frame of a log looks like a write that was cut off.
+                // Flip several bits, because damage to the last log record can look like a torn write.
                 let mut rng = Rng::new(1);
                 (0..20).for_each(|_| drop(node.flip_a_bit(kind, &mut rng).unwrap()));
                 node.start();
@@ -176,7 +175,7 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
     assert!(node.is_ready());
     node.fill_disk();
     let began = Instant::now();
-    // Its write-ahead log has some room of its own.
+    // The write-ahead log may have space allocated already, so the first writes can succeed.
     for key in 0.. {
         let _ = wire.try_call(&["SET", &format!("big:{key}"), &big]);
         if !node.is_ready() {
@@ -192,13 +191,13 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
     node.free_disk();
 }
 
-/// What was sent into the cut must not be waited for: TCP would try it again after ever longer pauses.
-/// One node is alone, and one way is cut between the others. `REDYNAMO_CUT_SECONDS` makes it last longer.
+/// Recovery must not wait for TCP's retransmission backoff. One node is isolated, and one direction is blocked between the
+/// others. `REDYNAMO_CUT_SECONDS` sets the duration.
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute() {
+fn nodes_reach_each_other_soon_after_a_long_network_partition() {
     within_beside_others(
-        "probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute",
+        "probes::nodes_reach_each_other_soon_after_a_long_network_partition",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &[]);
             let mut ways = between(&[vec![0], vec![1, 2]]);
@@ -211,7 +210,7 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
             let began = Instant::now();
             while began.elapsed() < length {
                 for node in &cluster.nodes {
-                    // Alone it says that too few are reachable, or takes it with nobody else.
+                    // The write only generates traffic, and may fail on an isolated node.
                     let _ = node
                         .wire(TIMEOUT)
                         .unwrap()
@@ -227,7 +226,7 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
                 .nodes
                 .iter()
                 .for_each(|node| assert!(!node.log().contains("is off by"), "{}", node.log()));
-            // It takes 3 s at most where nothing else runs.
+            // Recovery takes at most 3 s on an idle machine.
             assert!(whole < Duration::from_secs(20), "{whole:?}");
         },
     );
@@ -235,9 +234,9 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
+fn a_wiped_or_rolled_back_node_rejoins_and_recovers_its_data() {
     within(
-        "probes::a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place",
+        "probes::a_wiped_or_rolled_back_node_rejoins_and_recovers_its_data",
         |dir| {
             let mut cluster = Cluster::of(5, 0, dir, &[]);
             let keys: Vec<Bytes> = (0..1_000).map(|id| Bytes::from(format!("p{id}"))).collect();

@@ -1,21 +1,20 @@
-//! What is handed out once: numbers of counters and words of queues under strict quorums, no matter
-//! which client asks at which node.
+//! Checks that under strict quorums no counter value or queue element is returned twice, across all clients and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// What clients were told of one queue.
+/// The recorded pushes and pops of one queue.
 #[derive(Debug, Clone, Default)]
 pub struct Queue {
-    /// Certainly pushed.
+    /// Elements whose push was acknowledged.
     pushed: BTreeSet<Bytes>,
     popped: BTreeSet<Bytes>,
-    /// So many pops may have taken a word that nobody was told.
+    /// The number of pops with an unknown outcome, each of which may have removed an element.
     lost: usize,
 }
 
-/// What clients were told of everything that is handed out.
+/// The counter values and queue elements that clients have received.
 #[derive(Debug, Default)]
 pub struct HandedOut {
     numbers: BTreeSet<(Bytes, i64)>,
@@ -23,7 +22,7 @@ pub struct HandedOut {
 }
 
 impl HandedOut {
-    /// A counter was said to stand at `number` after it was incremented.
+    /// Records the result of an `INCR`. Fails if the counter has returned it before.
     pub fn number(&mut self, key: &Bytes, number: i64) -> Result<(), String> {
         let first = self.numbers.insert((key.clone(), number));
         if first {
@@ -46,7 +45,7 @@ impl HandedOut {
         }
     }
 
-    /// Nobody knows whether a pop took something.
+    /// Records a pop with an unknown outcome.
     pub fn lost(&mut self, key: &Bytes) {
         self.queue(key).lost += 1;
     }
@@ -61,7 +60,7 @@ impl HandedOut {
 }
 
 impl Queue {
-    /// Whether the words that are left are those that should be.
+    /// Checks the remaining elements against the recorded pushes and pops.
     pub fn check(&self, left: &[Bytes]) -> Result<(), String> {
         let words: BTreeSet<&Bytes> = left.iter().collect();
         if words.len() < left.len() {
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_handed_out_twice_and_nothing_is_lost() {
+    fn the_checker_rejects_duplicate_counter_values_and_lost_queue_elements() {
         let mut out = HandedOut::default();
         let key = Bytes::from_static(b"q");
         assert!(

@@ -1,8 +1,9 @@
 //! Transactions, scripts and commands of real processes are strictly serializable. See `tests/common/list_append`
 //! and `tests/common/single_keys`.
 //!
-//! Three nodes run as they come, five with strict databases. Each round has its own keys and history, and `clients.log` lists
-//! its steps. `REDYNAMO_SEED` draws the same faults again, and `REDYNAMO_SOAK_MINUTES` sets the time of each long test.
+//! Three-node clusters use the defaults, and five-node clusters use strict quorums. Each round has its own keys and history,
+//! logged in `clients.log`. `REDYNAMO_SEED` repeats a fault sequence, and `REDYNAMO_SOAK_MINUTES` sets the duration of each long
+//! test.
 
 use std::io;
 use std::path::Path;
@@ -27,21 +28,21 @@ use super::net::address;
 use super::number;
 use super::wire::{Value, Wire, request};
 
-/// Spread over all nodes.
+/// The number of transaction clients, spread over all nodes.
 const CLIENTS: usize = 10;
-/// Further ones for single keys, which all send at the same moments.
+/// The number of additional clients that send single-key commands simultaneously.
 const SINGLE_CLIENTS: usize = 5;
-/// Clients begin their steps at multiples of this time, so that a light load still contends.
+/// Clients send requests at multiples of this interval, so that even a light load causes contention.
 const TICK_MS: u64 = 6;
-/// The longest pause between two steps of a client.
+/// The longest pause between a client's requests, in ticks.
 const THINK_TICKS: u64 = 5;
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long clients contend before and after the faults.
 const CALM: Duration = Duration::from_secs(2);
-/// How long after a fault steps may still fail, as in the soak.
+/// Requests may still fail for this long after a fault ends.
 const AFTERMATH: Duration = Duration::from_secs(3);
-/// Steps of each kind that must be done under faults, for each round.
+/// The minimum number of successful requests of each kind per round of faults.
 const LEAST_DONE: usize = 3;
 
 const COMMON_FAULTS: &[Fault] = &[Fault::Kill, Fault::Partition, Fault::Pause];
@@ -49,28 +50,37 @@ const SHORT: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn one_calm_node() {
-    within("serializable::one_calm_node", |dir| {
-        let mut run = Run::begin(dir, 1, &[]);
-        run.round_without_faults();
-        run.conclude();
-    });
+fn a_single_node_is_strictly_serializable() {
+    within(
+        "serializable::a_single_node_is_strictly_serializable",
+        |dir| {
+            let mut run = Run::begin(dir, 1, &[]);
+            run.round_without_faults();
+            run.conclude();
+        },
+    );
 }
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn three_nodes_under_common_faults() {
-    within("serializable::three_nodes_under_common_faults", |dir| {
-        Run::begin(dir, 3, COMMON_FAULTS).go_on_for(SHORT, SHORT);
-    });
+fn three_nodes_are_serializable_under_common_faults() {
+    within(
+        "serializable::three_nodes_are_serializable_under_common_faults",
+        |dir| {
+            Run::begin(dir, 3, COMMON_FAULTS).go_on_for(SHORT, SHORT);
+        },
+    );
 }
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn five_nodes_under_common_faults() {
-    within("serializable::five_nodes_under_common_faults", |dir| {
-        Run::begin(dir, 5, COMMON_FAULTS).go_on_for(SHORT, SHORT);
-    });
+fn five_nodes_are_serializable_under_common_faults() {
+    within(
+        "serializable::five_nodes_are_serializable_under_common_faults",
+        |dir| {
+            Run::begin(dir, 5, COMMON_FAULTS).go_on_for(SHORT, SHORT);
+        },
+    );
 }
 
 mod long {
@@ -80,28 +90,34 @@ mod long {
     fn soak(dir: &Path, nodes: usize, menu: &[Fault]) {
         let time = Duration::from_secs(60 * number("REDYNAMO_SOAK_MINUTES").unwrap_or(3));
         let mut run = Run::begin(dir, nodes, menu);
-        // A long run has time for enough steps, and leaves most of a core to others.
+        // A long run collects enough requests at a lower rate, which saves CPU.
         run.tick_ms = 40;
         run.go_on_for(time, Duration::from_secs(25));
     }
 
     #[test]
     #[ignore = "long: minutes of faults"]
-    fn three_nodes_under_all_faults() {
-        within("serializable::long::three_nodes_under_all_faults", |dir| {
-            let mut menu = MENU.to_vec();
-            // With a smaller N there would be stand-ins, and none of N nodes can leave.
-            menu.retain(|fault| !matches!(fault, Fault::Owners | Fault::Leave));
-            soak(dir, 3, &menu);
-        });
+    fn three_nodes_are_serializable_under_all_faults() {
+        within(
+            "serializable::long::three_nodes_are_serializable_under_all_faults",
+            |dir| {
+                let mut menu = MENU.to_vec();
+                // A smaller N would enable sloppy quorums, and no node can leave a cluster of N nodes.
+                menu.retain(|fault| !matches!(fault, Fault::Owners | Fault::Leave));
+                soak(dir, 3, &menu);
+            },
+        );
     }
 
     #[test]
     #[ignore = "long: minutes of faults"]
-    fn five_nodes_under_all_faults() {
-        within("serializable::long::five_nodes_under_all_faults", |dir| {
-            soak(dir, 5, MENU);
-        });
+    fn five_nodes_are_serializable_under_all_faults() {
+        within(
+            "serializable::long::five_nodes_are_serializable_under_all_faults",
+            |dir| {
+                soak(dir, 5, MENU);
+            },
+        );
     }
 }
 
@@ -133,7 +149,7 @@ impl Run {
         }
     }
 
-    /// A round without faults, then rounds with `rage` of them until the time is over or a promise is broken.
+    /// Runs one round without faults, then rounds with faults for `rage` each, until `time` elapses or a check fails.
     fn go_on_for(mut self, time: Duration, rage: Duration) {
         self.round_without_faults();
         let end = Instant::now() + time;
@@ -175,9 +191,10 @@ impl Run {
         self.book.next_round();
         let (book, round) = (self.book.clone(), self.book.round());
         let keyspace = Keyspace {
-            // `Cluster` knows the database of a key by its first letter.
+            // `Cluster` derives a key's database from its first letter.
             prefixes: vec![format!("k{round}:"), format!("d{round}:")],
-            // Such a string is patched after a few elements, and paged half way through its use.
+            // At this element size, a string is replicated as patches after a few appends, and stored in pages halfway through
+            // its use.
             wide: 1_100,
         };
         Workload::new(keyspace, self.rng.fork(), move |step| {
@@ -185,18 +202,18 @@ impl Run {
         })
     }
 
-    /// Takes steps that must all succeed, reads everything, and checks the history.
+    /// Runs requests that must all succeed, reads all keys, and checks the history.
     fn end_round(&mut self, workload: &Workload, when: &str) {
         let (nodes, since) = (self.cluster.len(), workload.moment());
         contend(workload, nodes, self.tick_ms, self.rng.fork(), || {
             sleep(CALM)
         });
         let mut connections: Vec<_> = (0..nodes).map(TcpConnection::to).collect();
-        // Without contention even a watched step must succeed.
+        // Without contention, even a `WATCH` transaction must succeed.
         for (kind, at) in KINDS.into_iter().zip((0..nodes).cycle()) {
             wait(workload.step(kind, &mut connections[at]));
         }
-        // Before and after anti-entropy, which must not bring anything back.
+        // Read before and after anti-entropy, which must not resurrect any data.
         let keys = wait(workload.read_all(&mut connections));
         let keys = keys.into_iter().map(Bytes::from).collect();
         self.note(self.cluster.wait_until_equal(keys).err());
@@ -226,7 +243,7 @@ impl Run {
     }
 }
 
-/// Has clients at all nodes take steps while `meanwhile` runs.
+/// Runs workload clients on all nodes until `meanwhile` returns.
 fn contend<T>(
     workload: &Workload,
     nodes: usize,
@@ -235,7 +252,7 @@ fn contend<T>(
     meanwhile: impl FnOnce() -> T,
 ) -> T {
     scope(|scope| {
-        // A panic drops it too, and so ends the clients.
+        // The clients stop when this is dropped, even on a panic.
         let running = Arc::new(());
         let began = Instant::now();
         let until_next = move |period: u64| period - began.elapsed().as_millis() as u64 % period;
@@ -244,7 +261,7 @@ fn contend<T>(
             scope.spawn(move || {
                 let mut connection = TcpConnection::to(client % nodes);
                 while running.strong_count() > 0 {
-                    // Steps that cannot be sent would only lengthen the history.
+                    // Skip requests while the node is unreachable, to keep the history short.
                     let pause = if connection.open().is_err() {
                         tick_ms * THINK_TICKS
                     } else if client < CLIENTS {
@@ -262,12 +279,12 @@ fn contend<T>(
     })
 }
 
-/// The workload is asynchronous for the simulator's sake.
+/// Runs a workload future to completion. It is async only for the simulator; these sockets block.
 fn wait<T>(work: impl Future<Output = T>) -> T {
     work.now_or_never().expect("sockets block")
 }
 
-/// A connection that is made anew after each failure, which also ends its watches.
+/// A connection that reconnects after each failure, which also clears its `WATCH` state.
 struct TcpConnection {
     at: usize,
     wire: Option<Wire>,
@@ -291,7 +308,7 @@ impl TcpConnection {
             .open()
             .map_err(|error| Outcome::NotDone(error.to_string()))?;
         let (db, commands) = commands_of(asked);
-        // By itself: if a node that is starting refuses it, the rest must not reach another database.
+        // Send `SELECT` separately: if a starting node refuses it, the commands must not run in the wrong database.
         match wire.try_call(&["SELECT", &db.to_string()]) {
             Ok(reply) if !reply.is_error() => {}
             refused => return Err(Outcome::NotDone(format!("SELECT: {refused:?}"))),
@@ -329,7 +346,7 @@ impl Connection for TcpConnection {
     }
 }
 
-/// The database in which a request begins, and its commands.
+/// Returns a request's initial database and its encoded commands.
 fn commands_of(asked: Request) -> (u8, Vec<Vec<u8>>) {
     match asked {
         Request::Command(Command { db, words }) => (db, vec![request(&words)]),

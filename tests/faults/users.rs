@@ -1,4 +1,4 @@
-//! Users that are changed on both sides of a cut.
+//! ACL changes on both sides of a network partition.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -10,9 +10,9 @@ use super::wire::TIMEOUT;
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
+fn permissions_revoked_during_a_network_partition_stay_revoked() {
     within(
-        "users::no_right_that_one_side_of_a_cut_took_away_comes_back",
+        "users::permissions_revoked_during_a_network_partition_stay_revoked",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &[]);
             let mut wires: Vec<_> = cluster
@@ -30,7 +30,7 @@ fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
             });
             say(0, "ACL SETUSER app -set");
             say(0, "ACL DELUSER gone");
-            // Later, and by the majority.
+            // The majority side changes the same users later.
             say(1, "ACL SETUSER app resetkeys ~app:*");
             say(2, "ACL SETUSER gone +get");
             cluster.net.mend(cut);

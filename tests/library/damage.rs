@@ -1,4 +1,5 @@
-//! Damage below the node: flipped bits in a closed store, setting one aside, and replies that break off.
+//! Corruption handling without a running node: bit flips in a closed store, quarantining a damaged store, and interrupted
+//! replies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ fn overwritten() -> tempfile::TempDir {
         }
     }
     drop(store);
-    // Deletes the lists that are no longer in force.
+    // Reopening deletes obsolete table manifests.
     drop(open(dir.path()).unwrap());
     dir
 }
@@ -43,7 +44,7 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_flipped_bit_in_a_table_or_its_list_is_found_and_never_changes_a_row() {
+fn a_bit_flip_in_a_table_or_manifest_is_detected_and_never_alters_a_row() {
     let dir = overwritten();
     let dir = dir.path();
     assert!(FileCheck::of(dir).all(|step| step.is_ok()));
@@ -71,7 +72,7 @@ fn a_flipped_bit_in_a_table_or_its_list_is_found_and_never_changes_a_row() {
 }
 
 #[test]
-fn setting_aside_is_finished_wherever_it_was_interrupted() {
+fn quarantining_a_damaged_store_resumes_after_any_interruption() {
     let names = ["FORMAT", "rows", "journal", "blobs"];
     for moved in 0..=names.len() {
         let dir = overwritten();
@@ -96,7 +97,7 @@ fn setting_aside_is_finished_wherever_it_was_interrupted() {
 }
 
 #[test]
-fn a_reply_that_breaks_off_is_resumed_only_from_one_that_begins_alike() {
+fn an_interrupted_reply_resumes_only_from_a_copy_with_equal_prefix_and_length() {
     let resumed = |second: &'static str| {
         let pieces = [Reply::bulk("ab"), Reply::error("ERR damaged")];
         let first = Long::new(ReplyShape::Bulk, 6, pieces.into_iter());

@@ -1,6 +1,6 @@
-//! Dashboards, alerts and what puts them together as files: the rules of Grafana's dashboard-linter, every metric declared,
-//! every alert with its page, names and places that fit each other. Whether Grafana knows what they name is for
-//! `tests/grafana`, whether they show anything for `tests/prometheus`, with a real Prometheus and a real cluster.
+//! Static checks of dashboards, alerts and the Compose file: the rules of Grafana's dashboard-linter, declared metrics, runbooks,
+//! and consistent names and paths. `tests/grafana` checks that Grafana supports the dashboards, and `tests/prometheus` that their
+//! queries return data from a real cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -58,13 +58,13 @@ fn text<'a>(value: &'a Value, path: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-/// One of our own files as Grafana, Prometheus or Docker reads it.
+/// Parses a YAML file of this repository.
 fn yaml(name: &str) -> Value {
     serde_yaml_ng::from_str(&fs::read_to_string(file(name)).unwrap())
         .unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Panels that show something, also those of rows that are folded.
+/// Returns a dashboard's content panels, including those in collapsed rows.
 fn panels(board: &Value) -> impl Iterator<Item = &Value> {
     let all = list(board, "/panels")
         .iter()
@@ -72,7 +72,7 @@ fn panels(board: &Value) -> impl Iterator<Item = &Value> {
     all.filter(|panel| text(panel, "/type") != "row")
 }
 
-/// Every selector of an expression: what stands before it, its name, its labels, and its range if it has one.
+/// A PromQL selector: the preceding text, the metric name, the labels, and an optional range.
 struct Selector<'a> {
     before: &'a str,
     name: &'a str,
@@ -80,7 +80,7 @@ struct Selector<'a> {
     range: Option<&'a str>,
 }
 
-/// What stands between a bracket at the beginning and its partner, and the rest.
+/// Splits text that starts with `open` into the bracketed part and the rest.
 fn within(text: &str, open: char, close: char) -> Option<(&str, &str)> {
     text.trim_start().strip_prefix(open)?.split_once(close)
 }
@@ -127,7 +127,7 @@ fn selectors(expr: &str) -> Vec<Selector<'_>> {
     found
 }
 
-/// What a dashboard does not do as it should: the rules by the names that dashboard-linter gives them.
+/// Returns the dashboard-linter rules that a dashboard violates.
 fn faults(board: &Value) -> Vec<String> {
     let mut found = of_templates(board);
     if board["editable"] != json!(false) {
@@ -240,7 +240,7 @@ fn of_target(target: &Value, expr: &str) -> Vec<&'static str> {
             "panel-datasource",
             text(target, "/datasource/uid") == "${datasource}",
         ),
-        // Logs are not asked for, by any name.
+        // The LogQL rules hold as long as no panel queries logs.
         (
             "target-logql",
             text(target, "/datasource/type") == "prometheus",
@@ -291,7 +291,7 @@ fn balanced(expr: &str) -> bool {
     open.is_empty() && !expr.is_empty()
 }
 
-/// Names of metrics in an expression; a histogram's by its own name.
+/// Returns the metric names in an expression, without the `_bucket` suffix of histograms.
 fn metrics_in(expr: &str) -> BTreeSet<String> {
     let words = expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|word| {
@@ -324,7 +324,7 @@ fn alerts() -> Vec<Value> {
 }
 
 #[test]
-fn dashboards_keep_the_rules_of_grafanas_linter() {
+fn dashboards_pass_the_rules_of_the_grafana_linter() {
     for (name, board) in boards() {
         assert_eq!(faults(&board), Vec::<String>::new(), "{name}");
         assert_eq!(text(&board, "/uid"), format!("redynamo-{name}"));
@@ -335,7 +335,7 @@ const RIGHT: &str =
     r#"rate(redynamo_forwards_total{job=~"$job", instance=~"$instance"}[$__rate_interval])"#;
 
 #[test]
-fn a_dashboard_that_breaks_a_rule_is_found_out() {
+fn dashboard_lint_violations_are_detected() {
     let (_, board) = boards().remove(0);
     let broken = |path: &str, value: Value| {
         let mut board = board.clone();
@@ -396,7 +396,7 @@ fn a_dashboard_that_breaks_a_rule_is_found_out() {
             target(r#"redynamo_forwards_total{job=~"$job", instance=~"$instance"}"#),
             "target-counter-agg",
         ),
-        // What stands beside something that is right.
+        // A violation must also be found next to a valid subexpression.
         (target(&format!("{RIGHT} / up")), "target-job"),
         (
             target(&format!("{RIGHT} / sum by (job) (up{{job=~\"$job\"}})")),
@@ -442,7 +442,7 @@ fn a_dashboard_that_breaks_a_rule_is_found_out() {
 }
 
 #[test]
-fn every_metric_that_is_shown_or_watched_is_declared() {
+fn every_metric_in_dashboards_and_alerts_is_declared() {
     let declared: BTreeSet<&str> = redynamo::metrics::declared()
         .chain(redynamo::metrics::redis::FAMILIES.iter().copied())
         .map(|metric| metric.name)
@@ -462,7 +462,7 @@ fn every_metric_that_is_shown_or_watched_is_declared() {
 }
 
 #[test]
-fn every_alert_has_a_page_that_says_what_to_do_and_every_page_an_alert() {
+fn every_alert_has_a_runbook_and_every_runbook_an_alert() {
     let pages: BTreeSet<String> = files("docs/runbooks", "md")
         .into_iter()
         .map(|(name, _)| name)
@@ -482,7 +482,7 @@ fn every_alert_has_a_page_that_says_what_to_do_and_every_page_an_alert() {
             ["warning", "critical"].contains(&text(&alert, "/labels/severity")),
             "{alert}"
         );
-        // As the compose file has Prometheus serve them.
+        // The Compose file makes Prometheus serve the runbooks at this URL.
         let page =
             text(&alert, "/annotations/runbook_url").strip_prefix("http://localhost:9090/user/");
         linked.insert(
@@ -495,7 +495,7 @@ fn every_alert_has_a_page_that_says_what_to_do_and_every_page_an_alert() {
 }
 
 #[test]
-fn the_compose_file_has_everything_where_the_others_look_for_it() {
+fn the_compose_file_matches_the_prometheus_and_grafana_configuration() {
     let compose = yaml("grafana/compose.yaml");
     let services = compose["services"].as_object().unwrap();
     let is_node = |service: &Value| service["<<"]["image"] == "redynamo";
@@ -539,7 +539,7 @@ fn the_compose_file_has_everything_where_the_others_look_for_it() {
             "{name}: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        // One that has lost its disk returns only if it is told of others, the first one as well.
+        // Every node, even the first, needs `--join` to rejoin after losing its disk.
         let joined = words
             .iter()
             .position(|word| *word == "--join")
@@ -551,7 +551,7 @@ fn the_compose_file_has_everything_where_the_others_look_for_it() {
             .collect();
         assert!(!others.is_empty(), "{name} joins '{joined}'");
     }
-    // What is mounted, by where it is then.
+    // Asserts that a path in a container is mounted from an existing file.
     let mounted = |service: &str, path: &str| {
         let volumes = list(&services[service], "/volumes")
             .iter()

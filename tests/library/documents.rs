@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// Writes `expected` to a file of the project's root, and fails, if that is not what is in it.
+/// If the file `name` differs from `expected`, rewrites it and fails the test.
 fn is_up_to_date(name: &str, expected: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
     if std::fs::read_to_string(&path).unwrap_or_default() != expected {
@@ -12,7 +12,7 @@ fn is_up_to_date(name: &str, expected: &str) {
 }
 
 #[test]
-fn the_list_of_commands_is_what_the_tables_say() {
+fn commands_md_matches_the_command_tables() {
     is_up_to_date(
         "COMMANDS.md",
         &redynamo::commands::markdown::commands_markdown(),
@@ -37,7 +37,7 @@ fn sources(directory: &Path) -> String {
 }
 
 #[test]
-fn every_test_that_a_page_names_exists() {
+fn every_test_cited_in_the_manual_exists() {
     let home = Path::new(env!("CARGO_MANIFEST_DIR"));
     let all = [sources(&home.join("src")), sources(&home.join("tests"))].concat();
     for page in ["docs/causality.md", "docs/testing.md"] {
@@ -47,7 +47,7 @@ fn every_test_that_a_page_names_exists() {
             .skip(1)
             .step_by(2)
             .filter_map(|name| name.rsplit("::").next());
-        // Tests are sentences; what else is quoted there is not.
+        // Treat a quoted identifier of five or more words as a test name.
         let tests: Vec<&str> = quoted
             .filter(|name| name.matches('_').count() > 3)
             .collect();
@@ -116,7 +116,7 @@ fn dead_references<'a>(page: &Path, text: &'a str) -> Vec<&'a str> {
 }
 
 #[test]
-fn every_link_and_source_file_that_a_page_names_exists() {
+fn every_link_and_source_file_cited_in_the_manual_exists() {
     let home = Path::new(env!("CARGO_MANIFEST_DIR"));
     for directory in [".", "docs", "docs/runbooks"] {
         let files = std::fs::read_dir(home.join(directory))
@@ -135,9 +135,9 @@ fn every_link_and_source_file_that_a_page_names_exists() {
     );
 }
 
-/// The generated tables stand between two comments.
+/// Two HTML comments delimit the generated tables in `docs/differences.md`.
 #[test]
-fn the_manual_names_the_commands_that_are_absent() {
+fn the_manual_lists_the_unsupported_commands() {
     let page = include_str!("../../docs/differences.md");
     let (before, rest) = page.split_once(BEGIN).unwrap();
     let (_, after) = rest.split_once(END).unwrap();

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-// Its counters tell the tests of `fuzz` and `resp` how much memory an input takes.
+// The tests in `fuzz` and `resp` measure allocations with jemalloc's counters.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

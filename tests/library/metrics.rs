@@ -3,7 +3,7 @@
 use redynamo::metrics::MetricKind;
 
 #[test]
-fn metrics_are_named_as_prometheus_wants_and_explained() {
+fn metrics_follow_prometheus_naming_and_have_help_text() {
     for metric in redynamo::metrics::declared() {
         let known = ["redynamo_", "process_"]
             .iter()

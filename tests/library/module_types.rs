@@ -60,7 +60,7 @@ fn restore(replica: &mut TestReplica, payload: &[u8]) -> String {
 }
 
 #[test]
-fn a_change_of_one_field_writes_its_row_and_those_of_the_containers_above() {
+fn changing_a_json_field_writes_only_its_row_and_its_ancestors() {
     let mut replica = TestReplica::new(1);
     let users = vec![r#"{"name":"ada","visits":1}"#; 30].join(",");
     run(
@@ -81,7 +81,7 @@ fn a_change_of_one_field_writes_its_row_and_those_of_the_containers_above() {
 }
 
 #[test]
-fn events_have_the_names_and_the_class_of_redis() {
+fn json_and_bloom_keyspace_events_use_the_names_and_class_of_redis() {
     use redynamo::commands::events::Classes;
     let mut replica = TestReplica::new(1);
     for (line, expected) in [

@@ -1,7 +1,7 @@
-//! A process that commits is killed with SIGKILL again and again: what it acknowledged is there, and no batch is torn.
+//! Repeatedly kills a writing process with SIGKILL. Acknowledged writes must survive, and no batch may be torn.
 //!
-//! The test starts its own program again with a directory in the environment; that child commits and says what was
-//! acknowledged on its standard output until it is killed.
+//! The test runs its own binary as a child, with a data directory in the environment. The child prints each acknowledged commit
+//! until it is killed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -19,12 +19,12 @@ const DIR: &str = "REDYNAMO_KILL_TEST_DIR";
 const TASKS: u64 = 4;
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_kill_when_every_batch_is_synced() {
+fn acknowledged_writes_survive_sigkill_with_fsync_always() {
     kill_and_check("always", 8);
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_kill_when_nothing_is_synced() {
+fn acknowledged_writes_survive_sigkill_without_fsync() {
     kill_and_check("no", 8);
 }
 
@@ -49,7 +49,7 @@ fn kill_and_check(policy: &str, rounds: u64) {
     }
 }
 
-/// Lets the child acknowledge `lines` commits, kills it, and takes down everything that it said.
+/// Kills the child after `lines` commits, and records every acknowledgement that it printed.
 fn run_until_killed(dir: &Path, lines: usize, acknowledged: &mut [u64]) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
@@ -80,7 +80,7 @@ fn run_until_killed(dir: &Path, lines: usize, acknowledged: &mut [u64]) {
     );
 }
 
-/// Opens what the child left; how many commits of each task are there, without a gap and each whole.
+/// Opens the child's store, checks that its commits are complete and contiguous, and returns their number per task.
 fn check(dir: &Path) -> [u64; TASKS as usize] {
     let store = DiskStore::open(dir, DiskOptions::default()).unwrap();
     let mut noted = [0u64; TASKS as usize];
@@ -110,7 +110,7 @@ fn check(dir: &Path) -> [u64; TASKS as usize] {
     noted
 }
 
-/// What the child does.
+/// The main loop of the child process.
 fn commit_until_killed(dir: &Path, policy: &str) {
     let policy = if policy == "always" {
         SyncPolicy::Always
@@ -153,13 +153,13 @@ fn key(task: u64, number: u64) -> Vec<u8> {
     [task.to_be_bytes(), number.to_be_bytes()].concat()
 }
 
-/// Rows that are written again and again, and removed: what is stale is soon more than what is not, and the others are moved.
+/// The number of rows that are repeatedly overwritten and deleted. Stale data soon exceeds live data, which triggers compaction.
 const REWRITTEN: u64 = 400;
-/// The row that says how many batches there were.
+/// The key of the row that counts the batches written.
 const COUNT: &[u8] = b"count";
 
 #[test]
-fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed() {
+fn overwritten_rows_have_their_latest_values_after_sigkill() {
     if let Some(dir) = std::env::var_os(DIR) {
         return rewrite_until_killed(Path::new(&dir));
     }
@@ -179,7 +179,7 @@ fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed(
                 .filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok())
                 .last()
         });
-        // Tables are looked after twice a second.
+        // Run long enough for table maintenance, which happens twice per second.
         thread::sleep(Duration::from_millis(700 + rng.below(600)));
         child.kill().unwrap();
         child.wait().unwrap();
@@ -215,7 +215,7 @@ fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed(
     }
 }
 
-/// What the child does.
+/// The main loop of the child process.
 fn rewrite_until_killed(dir: &Path) {
     let store = open_small(dir);
     for batch in count_of(&store) + 1.. {
@@ -246,12 +246,12 @@ fn count_of(store: &DiskStore) -> u64 {
     count.map_or(0, |count| u64::from_be_bytes(count[..].try_into().unwrap()))
 }
 
-/// The row that a batch changes: each of them once in a cycle.
+/// Returns the row that a batch changes. Each row changes once per `REWRITTEN` batches.
 fn row_of(batch: u64) -> u64 {
     batch * 7 % REWRITTEN
 }
 
-/// What a row is after so many batches: every third change removes it.
+/// Returns a row's expected value after `batches` batches. Every third change deletes the row.
 fn value_after(row: u64, batches: u64) -> Option<Vec<u8>> {
     let last = (batches.saturating_sub(REWRITTEN - 1).max(1)..=batches)
         .find(|batch| row_of(*batch) == row)?;

@@ -1,6 +1,6 @@
-//! Addresses that change hands: see rule 15 (identity).
+//! Nodes that move to new addresses or swap them: see rule 15 (identity).
 //!
-//! `REDYNAMO_MOVING_SEEDS=n` runs n seeds with that fault, from `REDYNAMO_FIRST` on.
+//! `REDYNAMO_MOVING_SEEDS=n` runs n seeds with address changes, starting at `REDYNAMO_FIRST`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,14 @@ use super::ranked::bulk;
 use super::scenarios::{config, send, started};
 use super::{number, simulate};
 
-/// A cluster whose nodes dial addresses, and have no `join` list.
+/// Starts a cluster whose nodes connect to peers by address and have no `join` list.
 async fn dialling(nodes: usize) -> Arc<World> {
     let mut config = config(nodes, 3, 1);
     config.faults.moves = true;
     let world = started(config, 1).await;
     assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
     for at in 0..nodes {
-        // As a process does at its start.
+        // Persist the membership, as a real process does at startup.
         world.node(at).unwrap().0.members.keep_membership();
     }
     world
@@ -52,7 +52,7 @@ async fn assert_heals(world: &World) {
 }
 
 #[test]
-fn every_permutation_of_addresses_heals_without_a_join_list() {
+fn the_cluster_recovers_from_any_address_permutation_without_a_join_list() {
     for (nodes, permutations) in [(2, 2), (3, 6), (4, 24)] {
         simulate(async {
             let world = dialling(nodes).await;
@@ -71,7 +71,7 @@ fn every_permutation_of_addresses_heals_without_a_join_list() {
 }
 
 #[test]
-fn nodes_that_all_move_to_new_addresses_meet_once_the_join_list_leads_to_one() {
+fn nodes_that_all_change_address_reconnect_through_one_join_address() {
     simulate(async {
         let world = dialling(3).await;
         move_all(&world, &[(0, 3), (1, 4), (2, 5)]);
@@ -83,9 +83,9 @@ fn nodes_that_all_move_to_new_addresses_meet_once_the_join_list_leads_to_one() {
     });
 }
 
-/// A machine that vanishes closes no connection, so its peers take its node for live a little longer.
+/// A machine that vanishes closes no connections, so its peers consider it live for a while.
 #[test]
-fn a_node_at_a_new_address_is_dismissed_only_if_its_id_answers_at_the_old_one() {
+fn a_moved_node_is_rejected_as_a_duplicate_only_if_its_old_address_responds() {
     simulate(async {
         let world = started(config(3, 3, 1), 1).await;
         let members = world.node(0).unwrap().0.members.clone();
@@ -108,7 +108,7 @@ fn a_node_at_a_new_address_is_dismissed_only_if_its_id_answers_at_the_old_one() 
 }
 
 #[test]
-fn promises_hold_in_seeds_whose_addresses_change_hands() {
+fn guarantees_hold_in_simulations_where_nodes_swap_addresses() {
     let wanted = number("REDYNAMO_MOVING_SEEDS");
     let suits = |seed: &u64| {
         let config = SimConfig::draw(&mut Rng::new(*seed));

@@ -1,4 +1,4 @@
-//! The checker of strict serializability finds each anomaly in a small history, and none in its lawful neighbours.
+//! The strict serializability checker finds each anomaly in a small history, and accepts similar valid histories.
 
 use super::list_append::check::Anomaly::{self, *};
 use super::list_append::check::check;
@@ -21,7 +21,7 @@ fn read(key: Key, elements: &[Element]) -> Op {
     Op::Read(key, Some(elements.to_vec()))
 }
 
-/// It lasts for five moments: steps that begin at 1 and 2 overlap, those at 1 and 10 do not.
+/// Builds a transaction that lasts five ticks: those that begin at 1 and 2 overlap, those at 1 and 10 do not.
 fn step(began: u64, outcome: Outcome, ops: &[Op]) -> Step {
     Step {
         kind: Kind::Transaction,
@@ -51,7 +51,7 @@ fn found(steps: &[Step], x: &[Element], y: &[Element]) -> Vec<Anomaly> {
 }
 
 #[test]
-fn an_acknowledged_append_is_there_once_and_nothing_else_is() {
+fn the_checker_detects_lost_duplicate_and_spurious_appends() {
     let steps = [done(1, &[append(X, 1)])];
     assert_eq!(found(&steps, &[1], &[]), []);
     assert_eq!(found(&steps, &[], &[]), [LostAppend]);
@@ -67,7 +67,7 @@ fn a_malformed_reply_is_reported() {
 }
 
 #[test]
-fn reads_agree_on_one_order() {
+fn the_checker_detects_reads_with_incompatible_orders() {
     let steps = [
         done(1, &[append(X, 1)]),
         done(2, &[append(X, 2)]),
@@ -78,7 +78,7 @@ fn reads_agree_on_one_order() {
 }
 
 #[test]
-fn what_was_not_done_is_not_seen() {
+fn the_checker_detects_reads_of_aborted_writes() {
     for outcome in [Outcome::Aborted, Outcome::NotDone(String::new())] {
         let steps = [step(1, outcome, &[append(X, 1)])];
         assert_eq!(found(&steps, &[], &[]), []);
@@ -87,7 +87,7 @@ fn what_was_not_done_is_not_seen() {
 }
 
 #[test]
-fn the_middle_of_a_step_is_seen_only_by_itself() {
+fn the_checker_detects_reads_of_intermediate_state() {
     let steps = [
         done(1, &[append(X, 1), read(X, &[1]), append(X, 2)]),
         done(2, &[read(X, &[1])]),
@@ -97,7 +97,7 @@ fn the_middle_of_a_step_is_seen_only_by_itself() {
 }
 
 #[test]
-fn a_step_is_whole_whatever_its_client_was_told() {
+fn the_checker_detects_partially_applied_transactions() {
     for outcome in [Outcome::Done, UNKNOWN, OPEN] {
         let steps = [step(1, outcome, &[append(X, 1), append(Y, 2)])];
         assert_eq!(found(&steps, &[1], &[2]), []);
@@ -106,7 +106,7 @@ fn a_step_is_whole_whatever_its_client_was_told() {
 }
 
 #[test]
-fn a_step_agrees_with_itself() {
+fn the_checker_detects_inconsistency_within_a_transaction() {
     for ops in [[append(X, 1), read(X, &[])], [read(X, &[1]), append(X, 1)]] {
         assert_eq!(found(&[done(1, &ops)], &[1], &[]), [Internal]);
     }
@@ -120,7 +120,7 @@ fn a_step_agrees_with_itself() {
 }
 
 #[test]
-fn an_append_answers_with_its_place() {
+fn the_checker_detects_an_append_that_returns_the_wrong_length() {
     let steps = [
         done(1, &[append(X, 1)]),
         done(2, &[Op::Append(X, vec![2, 3], Some(2))]),
@@ -130,7 +130,7 @@ fn an_append_answers_with_its_place() {
 }
 
 #[test]
-fn writes_have_one_order_on_all_keys() {
+fn the_checker_detects_write_order_cycles_across_keys() {
     let steps = [
         done(1, &[append(X, 1), append(Y, 2)]),
         done(2, &[append(X, 3), append(Y, 4)]),
@@ -140,7 +140,7 @@ fn writes_have_one_order_on_all_keys() {
 }
 
 #[test]
-fn of_two_steps_exactly_one_sees_the_other() {
+fn the_checker_detects_write_skew_and_circular_reads() {
     let seeing = |x, y| {
         let steps = [
             done(1, &[append(X, 1), read(Y, y)]),
@@ -154,7 +154,7 @@ fn of_two_steps_exactly_one_sees_the_other() {
 }
 
 #[test]
-fn a_read_of_two_keys_sees_one_moment() {
+fn the_checker_detects_read_skew_across_two_keys() {
     let steps = [
         step(1, OPEN, &[append(X, 1), append(Y, 2)]),
         done(2, &[read(X, &[1]), read(Y, &[])]),
@@ -163,7 +163,7 @@ fn a_read_of_two_keys_sees_one_moment() {
 }
 
 #[test]
-fn real_time_orders_steps_that_do_not_overlap() {
+fn the_checker_detects_violations_of_real_time_order() {
     let stale = |began| [done(1, &[append(X, 1)]), done(began, &[read(X, &[])])];
     assert_eq!(found(&stale(2), &[1], &[]), []);
     assert_eq!(found(&stale(10), &[1], &[]), [Cycle]);
@@ -172,13 +172,13 @@ fn real_time_orders_steps_that_do_not_overlap() {
 }
 
 #[test]
-fn what_was_seen_stays() {
+fn the_checker_detects_a_write_that_vanishes_after_being_read() {
     let steps = [step(1, OPEN, &[append(X, 1)]), done(2, &[read(X, &[1])])];
     assert_eq!(found(&steps, &[], &[]), [Cycle]);
 }
 
 #[test]
-fn watched_reads_hold_if_their_step_happened() {
+fn the_checker_validates_watched_reads_only_if_the_transaction_committed() {
     let steps = [
         done(1, &[append(X, 1)]),
         step(10, UNKNOWN, &[read(X, &[]), append(Y, 2)]),
@@ -188,7 +188,7 @@ fn watched_reads_hold_if_their_step_happened() {
 }
 
 #[test]
-fn an_unknown_step_is_shown_by_the_next_answer_or_never() {
+fn the_checker_detects_a_transaction_of_unknown_outcome_that_applies_late() {
     let history = |outcome, began, op, x| {
         found(
             &[step(1, outcome, &[append(X, 1)]), done(began, &[op])],
@@ -206,7 +206,7 @@ fn an_unknown_step_is_shown_by_the_next_answer_or_never() {
 }
 
 #[test]
-fn a_bank_keeps_its_total_and_has_each_transfer_once() {
+fn the_checker_detects_duplicate_and_partial_bank_transfers() {
     let account = |number| Account { bank: 0, number };
     let ending = |balances: [i64; 4], x| {
         let transfer = [

@@ -1,4 +1,4 @@
-//! The nodes' own assertions in the simulator: they find bugs before the checkers do, and no failure gets lost.
+//! Invariant assertions in simulated nodes: they catch planted bugs before the history checkers do, and always fail the run.
 
 use redynamo::base::invariant;
 use redynamo::base::rng::Rng;
@@ -7,7 +7,7 @@ use redynamo::sim::{Choice, Plant, SimConfig, run};
 use super::campaign::run_watched;
 use super::simulate;
 
-/// How many of the seeds that can show a bug are tried. Nearly every one shows these.
+/// The number of suitable seeds tried per planted bug. Nearly every such seed exposes these bugs.
 const TRIES: usize = 5;
 
 /// Passes if the first violation of some seed is a failed assertion with this message.
@@ -38,7 +38,7 @@ fn is_asserted_first(plant: Plant, message: &str) {
 }
 
 #[test]
-fn an_assertion_catches_a_clock_that_is_joined_before_its_rows() {
+fn an_assertion_catches_a_sync_that_merges_the_clock_before_the_rows() {
     is_asserted_first(Plant::ClockBeforeRows, "joins a clock before its rows");
 }
 
@@ -62,7 +62,7 @@ fn fail_in_a_task() {
 }
 
 #[test]
-fn a_failure_in_a_task_is_a_violation_of_its_seed_and_of_no_other() {
+fn an_assertion_failure_in_a_task_is_reported_only_for_its_own_seed() {
     let choice = Choice::default();
     let report = simulate(async {
         fail_in_a_task();
@@ -75,7 +75,7 @@ fn a_failure_in_a_task_is_a_violation_of_its_seed_and_of_no_other() {
 
 #[test]
 #[should_panic(expected = "the rule is broken")]
-fn a_failure_in_a_task_fails_a_scenario() {
+fn an_assertion_failure_in_a_spawned_task_fails_the_test() {
     simulate(async {
         fail_in_a_task();
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;

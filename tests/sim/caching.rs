@@ -1,9 +1,10 @@
-//! A client that caches by the rules keeps no stale value: see rule 21 (invalidation).
+//! Client-side caching never leaves a stale value: see rule 21 (invalidation).
 //!
-//! Clients on all nodes read, write and cache a few keys while faults happen. A client checks each cached value against an untracked
-//! read. If they differ, an invalidation must arrive in time, and nobody writes the key meanwhile, since that would hide a lost one.
+//! Clients on all nodes read, write and cache a few keys under faults. Each checks its cached values against untracked reads. If
+//! they differ, an invalidation must arrive in time. The key is not written meanwhile, since that would mask a lost invalidation.
 //!
-//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. Every fifth seed has no faults, except that half of those lose polls.
+//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. Every fifth seed has no faults, except that in half of those the
+//! nodes' polls for changed keys fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,37 +41,37 @@ use super::{log_if_asked, number, simulate};
 const SEEDS: u64 = 30;
 /// A hash, a counter and three strings.
 const KEYS: [&str; 5] = ["h", "n", "a", "b", "c"];
-/// How long clients go on after the faults, while hints and syncs merge what was written apart.
+/// How long clients continue after the faults end, while hinted handoff and syncs merge divergent writes.
 const HEALING: Duration = Duration::from_millis(1_200);
-/// Time is counted in these steps, so that a pause of the client's node counts as one.
+/// Timeouts are counted in sleeps of this length, so that a long pause of the client's node counts as only one.
 const STEP: Duration = Duration::from_millis(20);
 const STALE: &str = "a stale value";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
-    /// A gap in a key log is taken for no change.
+    /// A gap in a peer's log of changed keys is treated as no change.
     GapIgnored,
-    /// Only the first change of a page counts.
+    /// Only the first entry of each page of changed keys is processed.
     PageCut,
-    /// A poll that fails is taken for no change.
+    /// A failed poll for changed keys is treated as no change.
     FailureIgnored,
-    /// Every change of another node counts as the first client's own.
+    /// Every write on another node is attributed to the first client, so NOLOOP suppresses its invalidation.
     WrongWriter,
-    /// A key is remembered after its read.
+    /// A key is tracked only after it has been read.
     RememberedAfterRead,
     /// An invalidation may overtake a reply.
     NotHeldBack,
-    /// A script's keys are remembered without a look at what has changed meanwhile.
+    /// A script's keys are tracked without checking whether they changed while it ran.
     ScriptUnchecked,
 }
 
 #[derive(Debug, Default)]
 struct Tally {
-    /// Cached values that were right.
+    /// The number of cached values that matched a fresh read.
     hits: u64,
-    /// Cached values that were dropped by name.
+    /// The number of cached values invalidated individually.
     by_key: u64,
-    /// Cached values that were dropped with all others.
+    /// The number of cached values dropped by an invalidation of the whole cache.
     by_all: u64,
 }
 
@@ -93,12 +94,12 @@ fn no_client_keeps_a_stale_value() {
     let tally = tally.lock();
     println!("{count} seeds in {:.1?} of CPU: {tally:?}", cpu_time());
     assert!(failed.is_empty(), "seeds {failed:?}");
-    // A node that always invalidated everything would keep the rule too.
+    // Require cache hits and per-key invalidations: a node that always invalidated everything would also pass.
     assert!(tally.hits.min(tally.by_key) >= 5 * count.saturating_sub(5));
 }
 
 #[test]
-fn planted_bugs_leave_stale_values() {
+fn injected_invalidation_bugs_are_detected_as_stale_values() {
     for bug in [
         Bug::GapIgnored,
         Bug::PageCut,
@@ -119,7 +120,7 @@ fn planted_bugs_leave_stale_values() {
     }
 }
 
-/// The clusters, quorums and faults of the other seeds, for a shorter time.
+/// Generates a random configuration like the main simulation's, with a shorter fault phase.
 fn draw(seed: u64, rng: &mut Rng) -> SimConfig {
     let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng));
     let mut config = drawn
@@ -142,7 +143,7 @@ fn run_seed(seed: u64, bug: Option<Bug>, tally: &Arc<Mutex<Tally>>) -> Vec<Strin
         let world = World::new(draw(seed, &mut rng), rng.fork(), None);
         world.start_all();
         assert!(world.settled(Duration::from_secs(60)).await, "seed {seed}");
-        // Other faults that fail polls for long also change views, which would hide what a failed poll does.
+        // Fail the polls directly. Other lasting faults also change the cluster view, which invalidates all keys anyway.
         let fail_from = (seed % 10 == 5).then(|| Instant::now() + HEALING / 2);
         if bug.is_some() || fail_from.is_some() {
             spoil_polls(&world, bug, fail_from);
@@ -169,7 +170,7 @@ fn run_seed(seed: u64, bug: Option<Bug>, tally: &Arc<Mutex<Tally>>) -> Vec<Strin
     })
 }
 
-/// Plants the bugs that show in polls, and loses all their answers from some time on.
+/// Injects `bug` into the polls for changed keys, and drops all their responses after `fail_from`.
 fn spoil_polls(world: &World, bug: Option<Bug>, fail_from: Option<Instant>) {
     let last_pages = Arc::new(Mutex::new(BTreeMap::new()));
     *world.net.interceptor.lock() = Some(Arc::new(move |ends, request, send| {
@@ -217,12 +218,12 @@ struct Run {
     bug: Option<Bug>,
     end: Instant,
     tally: Arc<Mutex<Tally>>,
-    /// Until when each key is not written.
+    /// For each key, the time until which clients must not write it.
     frozen: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
 impl Run {
-    /// A connection ends with its node, and the next one begins with an empty cache.
+    /// Runs a client until the test ends. If its node stops, the client reconnects with an empty cache.
     async fn connect_until_the_end(self: &Arc<Self>, number: usize) {
         let at = number % self.world.len();
         while Instant::now() < self.end {
@@ -244,7 +245,7 @@ impl Run {
     }
 }
 
-/// A client, and what its connection does for it.
+/// A caching client, together with the server-side tracking state of its connection.
 struct Client {
     run: Arc<Run>,
     coordinator: Arc<Coordinator>,
@@ -372,7 +373,7 @@ impl Client {
         read_keys::detach(result, &self.table, self.id)
     }
 
-    /// A reply waits for its connection's turn, and for the rest of its pipeline.
+    /// Simulates the delay of a reply while its connection waits to be scheduled or finishes a pipeline.
     async fn await_connection(&self) {
         sleep(Duration::from_millis(self.run.world.below(20))).await;
     }
@@ -424,7 +425,7 @@ impl Client {
             run.world.net.now_ms(),
             self.id
         );
-        // With NOLOOP a client answers for its own writes.
+        // With NOLOOP a client must itself evict the keys that it writes.
         self.cache
             .lock()
             .retain(|key, _| !options.no_loop || !keys.contains(key));
@@ -434,7 +435,7 @@ impl Client {
         let (world, Some(cached)) = (&self.run.world, self.cached(key)) else {
             return;
         };
-        // Under faults, another node may be on the other side of a cut.
+        // Read from another node only without faults, since it might be across a network partition.
         let other = world
             .node(world.below(world.len() as u64) as usize)
             .filter(|_| world.config.is_calm());
@@ -446,7 +447,7 @@ impl Client {
             self.run.tally.lock().hits += u64::from(value == cached);
             return;
         }
-        // The look at deadlines, a poll that was on its way, and one that fails.
+        // Allow time for one expiry check, one poll in flight, and one poll that times out.
         let allowed = Duration::from_millis(750) + 2 * world.config.options.peer_timeout;
         for _ in 0..allowed.as_millis() / STEP.as_millis() {
             if self.cached(key).is_none() {

@@ -1,4 +1,4 @@
-//! Many seeds on all cores, and what they came to.
+//! Runs many seeds on all cores, and summarizes the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +13,7 @@ use redynamo::sim::{Choice, Plant, Report, SimConfig, run};
 
 use super::{number, simulate};
 
-/// Sums over runs.
+/// Totals over several simulation runs.
 #[derive(Debug, Default)]
 pub struct Summary {
     seeds: u64,
@@ -23,11 +23,10 @@ pub struct Summary {
     outcomes: [usize; 3],
     faults: BTreeMap<&'static str, u64>,
     refusals: BTreeMap<String, u64>,
-    /// Seeds that broke a promise.
+    /// The seeds that violated a guarantee.
     pub failed: Vec<u64>,
 }
 
-/// Runs one seed.
 pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
     run_watched(
         seed,
@@ -38,13 +37,14 @@ pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
     )
 }
 
-/// Runs one seed, and names it if it hangs.
+/// Runs one seed, and prints it if the run hangs.
 pub fn run_watched(seed: u64, choice: &Choice) -> Report {
     let _running = watchdog(seed);
     simulate(run(seed, choice))
 }
 
-/// Names a seed unless the result is dropped in time: simulated time stands still while a task spins, so no timeout in it would tell.
+/// Prints the seed every minute until the result is dropped, and finally exits. A simulated timeout cannot detect a spinning
+/// task, which stops simulated time.
 pub fn watchdog(seed: u64) -> mpsc::Sender<()> {
     const MOST_MINUTES: u32 = 15;
     let (running, ended) = mpsc::channel::<()>();
@@ -61,7 +61,7 @@ pub fn watchdog(seed: u64) -> mpsc::Sender<()> {
     running
 }
 
-/// What a run is to be, as far as the environment says; with `collections` half of the commands are about these.
+/// Reads the simulation options from the environment. With `collections`, half of the commands use collections.
 pub fn choice(collections: bool) -> Choice {
     let still = number("REDYNAMO_STILL").is_some_and(|still| still > 0);
     let alike = number("REDYNAMO_ALIKE").is_some_and(|alike| alike > 0);
@@ -106,7 +106,7 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
     sum.into_inner().unwrap()
 }
 
-/// Time that this thread has computed so far; nothing where the system does not say.
+/// Returns this thread's CPU time, or zero if the system does not report it.
 pub fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(
@@ -180,7 +180,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Prints what a run drew and what it broke; of what was done to a key only the first so many lines.
+/// Prints a run's configuration, its faults, and the first `lines` lines of each violation.
 pub fn tell(report: &Report, lines: usize) {
     let Report {
         seed,
@@ -207,7 +207,7 @@ pub fn tell(report: &Report, lines: usize) {
     );
 }
 
-/// Leaves out as many faults of a seed that fails as it takes to fail still in the same way, and answers that run.
+/// Removes as many faults as possible from a failing run while it still fails in the same way, and returns the reduced run.
 pub fn shrink(failing: Report) -> Report {
     let kinds: BTreeSet<String> = failing
         .violations
@@ -227,7 +227,7 @@ pub fn shrink(failing: Report) -> Report {
                 ..choice(smallest.config.collections)
             };
             let report = simulate(run(smallest.seed, &choice));
-            // With fewer faults another bug may show, which is not the one that is looked for.
+            // Require the same kind of violation: fewer faults may expose a different bug.
             if report
                 .violations
                 .iter()
@@ -248,7 +248,7 @@ pub fn shrink(failing: Report) -> Report {
     smallest
 }
 
-/// What a violation says, without the keys, values and nodes that it says it of.
+/// Returns a violation's message without its keys, values and node ids.
 fn kind(violation: &str) -> String {
     violation
         .lines()

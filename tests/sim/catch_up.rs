@@ -1,5 +1,4 @@
-//! Catch-up does not wait for background repair: a coordinator that takes over catches up soon,
-//! however many partitions it has to compare, and however slowly repairs go on.
+//! A new coordinator catches up quickly, regardless of the number of partitions and of the throttle on background repair.
 
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use super::ranked::{Cluster, SLOPPY};
 use super::scenarios::{config, send, started};
 use super::simulate;
 
-/// Writes rows of a kilobyte at a node, about four into every partition, telling nobody.
+/// Writes about four 1 KB rows per partition on one node, without replicating them.
 fn put_everywhere(world: &World, at: usize) {
     let (node, env) = world.node(at).unwrap();
     for key in (0..u64::from(world.config.partitions.count()) * 4).map(|n| format!("key:{n}")) {
@@ -56,7 +55,7 @@ fn coordinated(world: &World, at: usize) -> Vec<Partition> {
 
 /// Commands pay a round trip until the catch-up ends, so it must not wait for the throttle of repairs.
 #[test]
-fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to_repairs() {
+fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
     simulate(async {
         let mut config = config(3, 3, 1024);
         config.options.sync_interval = Duration::from_secs(3600);
@@ -129,9 +128,9 @@ fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to
     });
 }
 
-/// W must be capped at the number of owners, or N − W + 1 comes to no owner at all.
+/// W must be capped at the number of owners, or the coordinator would read from N − W + 1 = 0 of them.
 #[test]
-fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
+fn a_non_owner_coordinator_reads_from_the_sole_owner_even_if_w_exceeds_n() {
     simulate(async {
         let mut config = config(2, 1, 8);
         config.options.write_quorum = 2;
@@ -159,7 +158,7 @@ fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
     });
 }
 
-/// Starts a node that nobody reaches, and then everybody does: it must count in quorums only then.
+/// Starts a node in isolation, and asserts that it counts in quorums only after its links are restored.
 async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
     let others = (0..world.len()).filter(|other| *other != at);
     let ways: Vec<(usize, usize)> = others
@@ -192,9 +191,9 @@ async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
     }
 }
 
-/// W must be capped at the number of owners, or the empty node would count without hearing from any.
+/// W must be capped at the number of owners, or a wiped node would count in quorums without syncing from any.
 #[test]
-fn an_emptied_node_counts_only_when_it_has_heard_the_other_owner_whatever_w_is() {
+fn a_wiped_node_joins_quorums_only_after_syncing_even_if_w_exceeds_n() {
     simulate(async {
         let mut config = config(2, 2, 8);
         config.options.write_quorum = 3;
@@ -206,9 +205,9 @@ fn an_emptied_node_counts_only_when_it_has_heard_the_other_owner_whatever_w_is()
     });
 }
 
-/// Its disk says that it owns nothing: so it would have nothing to hear.
+/// In the outdated layout on its disk the node owns nothing, so it would see no need to sync.
 #[test]
-fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_what_it_owns() {
+fn a_rolled_back_node_joins_quorums_only_after_learning_the_current_layout() {
     simulate(async {
         let world = started(config(3, 2, 8), 1).await;
         assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
@@ -236,9 +235,9 @@ fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_
     });
 }
 
-/// What a stand-in took for the one that was removed nobody else has.
+/// Only a stand-in still has the writes that it accepted for the removed owner.
 #[test]
-fn an_emptied_node_whose_other_owners_were_removed_counts_only_when_it_has_heard_all_members() {
+fn a_wiped_last_owner_joins_quorums_only_after_contacting_all_members() {
     simulate(async {
         let cluster = Cluster::of(config(4, 2, 1), 1).await;
         let world = &cluster.world;

@@ -13,9 +13,10 @@ use super::ranked::{Cluster, STRICT, bulk};
 use super::scenarios::config;
 use super::simulate;
 
-/// A successor claims its term as soon as it hears of no large write, and would depose this one between its two attempts.
+/// A successor claims its term once no large write is reported. If the report paused between two attempts of a write, the
+/// successor would depose its coordinator.
 #[test]
-fn a_successor_is_told_of_a_large_write_until_its_conflict_is_resolved() {
+fn a_large_write_is_reported_as_in_progress_until_its_conflict_is_resolved() {
     simulate(async {
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);

@@ -1,4 +1,4 @@
-//! Counters of a large collection that one side of a cut ends while the other goes on counting.
+//! One side of a network partition deletes a large hash while the other increments its fields.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use tokio::time::sleep;
 use super::ranked::{Cluster, SLOPPY, bulk};
 use super::simulate;
 
-/// More than whose counters are told at once when they are removed.
+/// Too many fields for a deletion to record all their counters in its own delta.
 const FIELDS: usize = 4_200;
 
 #[test]
-fn what_one_side_counts_while_the_other_ends_a_large_hash_counts_and_what_was_removed_does_not() {
+fn deleting_a_large_hash_keeps_only_concurrent_increments() {
     for seed in 0..3 {
         simulate(async {
             let cluster = Cluster::start(6, seed).await;
@@ -57,7 +57,7 @@ fn what_one_side_counts_while_the_other_ends_a_large_hash_counts_and_what_was_re
                 Reply::Int(5)
             );
             cluster.heal().await;
-            // As soon as all owners know of the end.
+            // The counters are exact once all owners have learned of the deletion.
             sleep(Duration::from_secs(20)).await;
             assert_eq!(
                 cluster.ask(2, SLOPPY, "HLEN h").await,

@@ -1,4 +1,4 @@
-//! A coordinator that was deposed and does not know it answers nothing from its old rows.
+//! A coordinator that is unaware of being deposed never replies from its stale rows.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use super::ranked::{Cluster, SLOPPY, bulk, starts_with};
 use super::scenarios::config;
 use super::simulate;
 
-/// What the coordinator answers after the other owners have granted a later term and stored `new` under it.
+/// Returns the old coordinator's reply to a command, and the key `new` afterwards. The other owners have first stored that key
+/// under a later term.
 fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
     simulate(async move {
         let mut config = config(3, 3, 1);
@@ -46,7 +47,7 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
     })
 }
 
-/// What the coordinator answers after the others, who cannot call it, have fenced it out and committed `new` as a step.
+/// Like `answer_when_deposed`, but the other owners cannot reach the coordinator, fence it out, and commit `new` by consensus.
 fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
     simulate(async move {
         let mut config = config(3, 3, 1);
@@ -83,12 +84,12 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
 }
 
 #[test]
-fn scans_errors_and_writes_that_change_nothing_see_the_successors_write() {
+fn scans_and_no_ops_on_a_deposed_coordinator_see_the_successors_write() {
     see_the_successor(answer_when_deposed);
 }
 
 #[test]
-fn scans_errors_and_writes_that_change_nothing_see_the_successors_step() {
+fn scans_and_no_ops_on_a_fenced_out_coordinator_see_the_successors_commit() {
     see_the_successor(answer_when_fenced_out);
 }
 
@@ -115,7 +116,7 @@ fn unfenced_and_with_steps(nodes: usize, scenario: impl AsyncFn(Cluster)) {
 }
 
 #[test]
-fn a_sloppy_write_that_changes_nothing_is_answered_while_the_other_owners_are_away() {
+fn a_no_op_write_succeeds_with_a_sloppy_quorum_while_other_owners_are_down() {
     unfenced_and_with_steps(5, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
         (1..3).for_each(|place| cluster.kill(place));
@@ -127,7 +128,7 @@ fn a_sloppy_write_that_changes_nothing_is_answered_while_the_other_owners_are_aw
 }
 
 #[test]
-fn a_node_that_is_cut_off_answers_no_sloppy_scan() {
+fn an_isolated_node_refuses_scans_even_with_sloppy_quorums() {
     unfenced_and_with_steps(3, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
         (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));

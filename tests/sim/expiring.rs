@@ -1,4 +1,4 @@
-//! A deadline that has passed at one node takes away nothing that others were told will stay.
+//! Expiry on one node never deletes a key whose TTL extension other nodes have acknowledged.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::simulate;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// How one node comes to know nothing of what others do.
+/// How a node is isolated from the others.
 #[derive(Debug, Clone, Copy)]
 enum Alone {
     Cut(Cut),
@@ -26,7 +26,7 @@ enum Alone {
     Dead,
 }
 
-/// What makes a key that would have ended live on, and what is there then.
+/// Each case has commands that create an expiring key, extend its TTL, and check that it exists.
 const WAYS: &[(&str, &str, &str)] = &[
     ("SET k v PX 9000", "PERSIST k", "EXISTS k"),
     ("SET k v PX 9000", "PEXPIRE k 900000", "EXISTS k"),
@@ -52,12 +52,12 @@ async fn send(world: &World, at: usize, db: Db, words: &str) -> Reply {
     ask(world, at, db, &args).await.reply
 }
 
-/// How many keys are gone, at any node, although a client was told that they stay.
+/// Counts the keys that are missing on any node despite an acknowledged TTL extension.
 async fn ended(db: Db, how: Alone) -> usize {
     let mut config: SimConfig = config(3, 3, 16);
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started(config, 1).await;
-    // Each node coordinates some of them.
+    // Use enough keys that each node coordinates some.
     let keys: Vec<(String, &(&str, &str, &str))> = WAYS
         .iter()
         .enumerate()
@@ -83,7 +83,7 @@ async fn ended(db: Db, how: Alone) -> usize {
     sleep(Duration::from_millis(1_500)).await;
     for (key, (_, extend, _)) in &keys {
         let mut told = send(&world, 0, db, &words(extend, key)).await;
-        // Until the others have noticed that it is alone.
+        // Retry until the other nodes detect that node 2 is unreachable.
         while matches!(told, Reply::Error(_)) {
             told = send(&world, 0, db, &words(extend, key)).await;
         }
@@ -111,7 +111,7 @@ async fn ended(db: Db, how: Alone) -> usize {
 }
 
 #[test]
-fn what_others_gave_more_time_outlives_its_end_at_a_node_that_was_alone() {
+fn a_ttl_extension_survives_expiry_on_an_isolated_node() {
     for how in [
         Alone::Cut(Cut::Swallow),
         Alone::Cut(Cut::Stall),
@@ -125,7 +125,7 @@ fn what_others_gave_more_time_outlives_its_end_at_a_node_that_was_alone() {
 }
 
 #[test]
-fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_they_are_back() {
+fn expired_keys_are_not_deleted_until_enough_replicas_return() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         assert_eq!(send(&world, 0, Db(0), "SET k v PX 1000").await, Reply::ok());
@@ -148,7 +148,7 @@ fn while_too_many_are_away_what_has_expired_is_hidden_and_kept_and_goes_when_the
 }
 
 #[test]
-fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_removed_since() {
+fn persist_survives_if_one_replica_is_isolated_and_the_other_removed() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
         assert_eq!(
@@ -174,17 +174,17 @@ fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_rem
 }
 
 #[test]
-fn a_key_stays_that_was_persisted_by_an_absent_stand_in_and_an_owner_that_lost_its_disk() {
+fn persist_survives_if_its_stand_in_is_isolated_and_its_owner_wiped() {
     persist_and_wipe(1);
 }
 
 #[test]
-fn a_key_stays_that_was_persisted_by_an_absent_owner_and_a_stand_in_that_lost_its_disk() {
+fn persist_survives_if_its_owner_is_isolated_and_its_stand_in_wiped() {
     persist_and_wipe(3);
 }
 
-/// The owner at place 1 and the stand-in at place 3 acknowledge a PERSIST. One of them then comes
-/// back empty, while the other stays cut off.
+/// Makes owner 1 and stand-in 3 acknowledge a PERSIST. One of them then restarts with an empty disk, while the other stays
+/// unreachable.
 fn persist_and_wipe(wiped: usize) {
     simulate(async {
         let cluster = Cluster::start(4, 1).await;
@@ -212,9 +212,9 @@ fn persist_and_wipe(wiped: usize) {
     });
 }
 
-/// A run counts keys only when none is about to expire, and its clocks may be far ahead by then.
+/// The simulator counts keys only when none is about to expire. Node clocks may be far ahead of simulated time by then.
 #[test]
-fn the_checks_judge_deadlines_by_the_clocks_of_the_nodes() {
+fn simulator_checks_evaluate_expiry_with_the_node_clocks() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         (0..3).for_each(|at| world.set_clock(at, 3_600_000));

@@ -1,7 +1,6 @@
-//! Planted bugs that clients of each type must notice, by their replies and by what is there in the end; not by owners that
-//! differ.
+//! Planted bugs that the checker of each data type must detect from replies and final values alone, without comparing replicas.
 //!
-//! Replicas are hardly ever compared here, since that would repair most of the damage before any client sees it.
+//! These runs make anti-entropy rare, since it would repair most of the damage before a client sees it.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +28,8 @@ fn families_seen(plant: Plant, seed: u64) -> BTreeMap<char, String> {
     violations.iter().filter_map(of_a_key).collect()
 }
 
-/// Clients of each of these families must see the bug in one of the seeds of a search.
-/// With `REDYNAMO_COUNT=n` this only counts in how many of n seeds they do.
+/// Asserts that some seed exposes the bug for each key family in `families`. With `REDYNAMO_COUNT=n`, only counts how many of n
+/// seeds do.
 fn must_see(plant: Plant, families: &str) {
     let seeds = candidates(plant, suits);
     let began = cpu_time();
@@ -58,7 +57,8 @@ fn must_see(plant: Plant, families: &str) {
     panic!("{plant:?} was not seen by clients of {missed}");
 }
 
-/// Whether many strict clients, whose checks are the tightest, meet ambushes and few other faults.
+/// Returns whether a configuration has many strict-quorum clients, whose checks are the tightest, and targeted faults (ambushes)
+/// but few others.
 fn suits(config: &SimConfig) -> bool {
     let is_busy = config.clients > 3 && !config.contended;
     is_cheap(config)
@@ -73,26 +73,26 @@ mod long {
 
     #[test]
     #[ignore = "long: dozens of seeds"]
-    fn clients_of_every_type_see_what_is_done_twice() {
+    fn checkers_of_every_data_type_detect_writes_applied_twice() {
         must_see(Plant::ForwardedTwice, "kghzpxy");
     }
 
     /// Only queues show this bug to clients: an element that was taken is handed out again.
     #[test]
     #[ignore = "long: dozens of seeds"]
-    fn clients_of_queues_see_what_was_replaced_and_stays() {
+    fn queue_checkers_detect_removed_elements_that_reappear() {
         must_see(Plant::SupersededForgotten, "xy");
     }
 
     #[test]
     #[ignore = "long: dozens of seeds"]
-    fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
+    fn checkers_of_every_data_type_detect_lost_acknowledged_writes() {
         must_see(Plant::AcknowledgedUnapplied, "kghzpxy");
     }
 
     #[test]
     #[ignore = "long: dozens of seeds"]
-    fn clients_of_every_type_see_half_a_batch() {
+    fn checkers_of_every_data_type_detect_torn_batches() {
         must_see(Plant::BatchTorn, "kghzpxy");
     }
 }

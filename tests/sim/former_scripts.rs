@@ -1,4 +1,4 @@
-//! What a node of 0.2.0 is answered while it runs a script command by command.
+//! Responses to a node of version 0.2.0 that runs a script command by command.
 
 use std::sync::{Arc, Mutex};
 
@@ -32,7 +32,7 @@ fn is_unknown(reply: &Reply) -> bool {
 }
 
 #[test]
-fn a_resent_write_is_unknown_at_every_node_and_is_not_repeated() {
+fn a_resent_write_returns_unknown_on_every_node_and_is_not_applied_again() {
     simulate(async {
         let world = started(unfenced(3, 3, 8), 1).await;
         let key = coordinated_by(&world, 0).next().unwrap();
@@ -65,7 +65,7 @@ fn a_resent_write_is_unknown_at_every_node_and_is_not_repeated() {
 }
 
 #[test]
-fn a_node_is_no_standby_and_runs_no_script_that_has_one() {
+fn legacy_script_failover_requests_are_acknowledged_but_run_no_script() {
     simulate(async {
         let world = started(unfenced(2, 2, 8), 1).await;
         let node = world.node(0).unwrap().0;
@@ -101,7 +101,7 @@ fn a_node_is_no_standby_and_runs_no_script_that_has_one() {
 
 /// Replicas of 0.2.0 would repeat a write whose id they have not seen.
 #[test]
-fn the_id_of_a_write_reaches_its_replicas_also_over_a_second_hop() {
+fn the_idempotency_id_of_a_twice_forwarded_write_reaches_its_replicas() {
     simulate(async {
         let world = started(unfenced(3, 3, 8), 1).await;
         let key = coordinated_by(&world, 0).next().unwrap();

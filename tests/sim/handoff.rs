@@ -1,4 +1,4 @@
-//! What stand-ins took while owners were away, and how everyone comes to have it.
+//! Hinted handoff and anti-entropy: writes accepted while an owner was down reach all owners.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
     world.node(at).unwrap().0
 }
 
-/// Hints that are kept anywhere.
+/// Counts the hints stored on all running nodes.
 fn hints(world: &World) -> u64 {
     let of = |at: usize| {
         node(world, at)
@@ -55,7 +55,7 @@ fn outside(world: &World) -> usize {
         .sum()
 }
 
-/// Waits until nothing is kept for anybody; says how long that took.
+/// Waits until all hints and all regions on non-owners are handed off. Returns the time taken.
 async fn handed_off(world: &World) -> Duration {
     let began = Instant::now();
     while hints(world) > 0 || outside(world) > 0 {
@@ -71,12 +71,11 @@ async fn handed_off(world: &World) -> Duration {
 }
 
 #[test]
-fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_that_loses_and_reorders()
- {
+fn hints_reach_their_owners_and_are_then_dropped_on_a_lossy_network() {
     for seed in 0..6 {
         simulate(async {
             let mut config = config(5, 3, 4);
-            // So that only hints and what is given back can bring it there.
+            // Disable periodic syncs, so that only handoff can deliver the writes.
             config.options.sync_interval = Duration::from_secs(3_600);
             let world = started(config, seed).await;
             let (away, other) = (seed as usize % 5, (seed as usize + 1) % 5);
@@ -96,7 +95,7 @@ fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_tha
                     assert_eq!(told, Reply::ok(), "seed {seed}, {key}");
                 }
             }
-            // A hint leaves once its step has committed.
+            // Hints are sent only after the write has committed.
             sleep(Duration::from_millis(20)).await;
             assert!(
                 hints(&world) >= 90 && outside(&world) > 0,
@@ -133,7 +132,7 @@ fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_tha
 }
 
 #[test]
-fn a_stand_in_that_dies_before_it_gave_back_does_so_when_it_returns() {
+fn a_stand_in_that_crashes_completes_its_handoff_after_restarting() {
     simulate(async {
         let world = started(config(5, 3, 4), 3).await;
         let keys: Vec<String> = keys_of(&world, 0).take(20).collect();
@@ -161,7 +160,7 @@ fn a_stand_in_that_dies_before_it_gave_back_does_so_when_it_returns() {
 }
 
 #[test]
-fn every_pair_of_owners_is_compared_within_a_period_and_an_absent_owner_shows() {
+fn all_owner_pairs_sync_periodically_and_a_dead_owner_is_reported_overdue() {
     simulate(async {
         let world = started(config(3, 3, 16), 1).await;
         let period = world.config.options.sync_interval;
@@ -196,7 +195,7 @@ fn every_pair_of_owners_is_compared_within_a_period_and_an_absent_owner_shows() 
 }
 
 #[test]
-fn what_somebody_asks_for_is_compared_at_once() {
+fn a_manually_requested_sync_runs_immediately() {
     simulate(async {
         let mut config = config(3, 3, 16);
         config.options.sync_interval = Duration::from_secs(3_600);
@@ -231,10 +230,9 @@ fn what_somebody_asks_for_is_compared_at_once() {
     });
 }
 
-/// More of them than go into one message, and all of one leaf: what was sent in an earlier page is no row that the other
-/// side lacks.
+/// The values share one Merkle leaf and span several messages. A row sent in an earlier page must not be treated as deleted.
 #[test]
-fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_for_gone() {
+fn a_sync_of_large_values_that_span_several_pages_loses_none() {
     simulate(async {
         let mut config = config(3, 3, 8);
         config.options.sync_interval = Duration::from_secs(3_600);
@@ -278,7 +276,7 @@ fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_fo
 /// The stand-in holds fields that the owners have replaced. Each pull gets them all, in small pages, and so takes longer than
 /// the first timeout.
 #[test]
-fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
+fn handoff_completes_even_if_the_transfer_outlasts_the_first_timeout() {
     simulate(async {
         let mut config = config(4, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
@@ -305,7 +303,7 @@ fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
             ..Weather::default()
         });
 
-        // This owner lacks nothing, so no later pull is faster.
+        // This owner is up to date, so its sync gives a lower bound on the duration of later ones.
         let pull = Request::Sync(SyncRequest::Pull(Region {
             db: Db(0),
             partition: Partition(0),
@@ -325,7 +323,7 @@ fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
 }
 
 #[test]
-fn a_hint_for_the_node_that_keeps_it_does_not_stay() {
+fn a_hint_addressed_to_the_local_node_is_removed() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
         let keeper = cluster.node(1);

@@ -1,4 +1,4 @@
-//! A partition changes hands while strict clients write to it without a pause.
+//! A partition's coordinator changes while clients write continuously with strict quorums.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ async fn append(world: Arc<World>, at: usize) -> Reply {
         .reply
 }
 
-/// Drains the coordinator again and again. The one before it comes back, still holding an old row.
+/// Repeatedly drains the coordinator and restores the previous one, which still holds a stale row.
 async fn hand_over(world: Arc<World>) {
     let layout = || world.node(0).unwrap().0.layout.clone();
     let weigh = |at, weight| LayoutRequest::Join {
@@ -68,10 +68,10 @@ async fn errors_during_handovers(replicas: u8, seed: u64) -> Vec<Reply> {
     replies.into_iter().filter(Reply::is_error).collect()
 }
 
-/// A write of the former coordinator must be over before the new one claims its term. Otherwise it
-/// is deposed, and an APPEND that was built upon can only be answered UNKNOWN.
+/// The old coordinator's writes must finish before the new one claims its term. Otherwise an APPEND in progress may end with
+/// UNKNOWN.
 #[test]
-fn no_write_is_doubted_because_its_partition_changes_hands() {
+fn no_write_fails_during_a_planned_coordinator_change() {
     let errors = [(1, 0), (1, 1), (3, 0), (3, 1)].map(|(replicas, seed)| {
         let errors = simulate(errors_during_handovers(replicas, seed));
         (errors.len(), errors.into_iter().next())
@@ -79,9 +79,9 @@ fn no_write_is_doubted_because_its_partition_changes_hands() {
     assert!(errors.iter().all(|(count, _)| *count == 0), "{errors:?}");
 }
 
-/// Each claim of the former coordinator would depose the writes of the new one.
+/// If the former coordinator ran the flush itself, it would claim a term and depose the current one.
 #[test]
-fn a_flush_that_reaches_a_former_coordinator_is_passed_on_and_deposes_nobody() {
+fn a_former_coordinator_forwards_a_flush_without_claiming_a_term() {
     simulate(async {
         let world = started(config(4, 3, 1), 0).await;
         let (db, partition) = (Db(0), Partition(0));

@@ -1,5 +1,5 @@
-//! Directed histories for rule 17 (intents), rule 18 (fences) and rule 19 (attempts). Each ends well as the nodes are, and
-//! badly with each of the bugs that it names. A bug is planted by changing the messages between nodes.
+//! Scripted scenarios for rule 17 (intents), rule 18 (fences) and rule 19 (attempts). Each must pass normally, and fail with each
+//! bug that it lists. Bugs are injected by altering messages between nodes.
 
 use std::future::{pending, ready};
 use std::sync::Arc;
@@ -54,15 +54,15 @@ enum Bug {
 #[derive(Clone, Copy)]
 enum Transit {
     Delivered,
-    /// It is lost, and its sender waits.
+    /// The request is silently dropped.
     Swallowed,
-    /// It is lost, and its sender is told that the link broke.
+    /// The request is dropped, and the sender gets a connection error.
     Failed,
-    /// It is delivered, and the link breaks before the answer.
+    /// The request is delivered, but the connection breaks before the response.
     Unanswered,
 }
 
-/// A cluster whose network a history controls.
+/// A simulated cluster whose message delivery the test controls.
 struct Rig {
     world: Arc<World>,
     bug: Option<Bug>,
@@ -136,7 +136,7 @@ impl Bug {
 }
 
 impl Rig {
-    /// From now on `transit` decides on each request, given the number of its receiver.
+    /// Installs `transit`, which decides how each request is delivered, given the receiver's index.
     fn network(&self, transit: impl Fn(usize, &Request) -> Transit + Send + Sync + 'static) {
         let (bug, ids): (_, Vec<NodeId>) = (
             self.bug,
@@ -167,7 +167,8 @@ impl Rig {
         *self.world.net.interceptor.lock() = Some(Arc::new(intercept));
     }
 
-    /// Gives the requests of steps that `is_meant` this transit. Syncs fail, so that only a takeover brings rows.
+    /// Applies `transit` to the commit protocol requests that match `is_meant`. Also blocks syncs, so that only a takeover
+    /// transfers rows.
     fn disturb(
         &self,
         transit: Transit,
@@ -180,7 +181,7 @@ impl Rig {
         });
     }
 
-    /// Lets all nodes settle their intents and compare their rows.
+    /// Restores the network, and waits for the nodes to resolve their intents and sync.
     async fn heal(&self) {
         self.network(|_, _| Transit::Delivered);
         sleep(LONG).await;
@@ -202,7 +203,8 @@ impl Rig {
         reply == Reply::array([Reply::bulk(value), Reply::bulk(value)])
     }
 
-    /// Two keys that are `old`. Node 0 coordinates the first, and a node that does not own the first coordinates the second.
+    /// Sets two keys to `old` and returns them. Node 0 coordinates the first, and a non-owner of the first coordinates the
+    /// second.
     async fn keys_apart(&self) -> (String, String) {
         let a = coordinated_by(&self.world, 0).next().unwrap();
         let owners = self
@@ -219,7 +221,7 @@ impl Rig {
     }
 }
 
-/// Runs a history, which returns whether it has ended well, on nodes whose keys `a` and `b` are `old`.
+/// Asserts that `history` returns true without a bug, and false with each of `bugs`. Keys `a` and `b` start with the value `old`.
 fn check(nodes: usize, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool) {
     for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
         let ended_well = simulate(async {
@@ -270,7 +272,7 @@ async fn survives_its_coordinator(rig: &Rig) -> bool {
 }
 
 #[test]
-fn an_acknowledged_step_survives_as_an_intent_on_the_third_node() {
+fn failover_recovers_an_acknowledged_write_from_an_intent_on_a_peer() {
     check(
         3,
         &[Bug::IntentNotStored, Bug::GatherOmitsIntents],
@@ -284,7 +286,7 @@ fn an_acknowledged_step_survives_as_an_intent_on_the_third_node() {
 }
 
 #[test]
-fn an_acknowledged_step_survives_as_rows_on_the_third_node() {
+fn failover_recovers_an_acknowledged_write_from_the_rows_of_a_peer() {
     check(3, &[Bug::GatherOmitsRows], async |rig| {
         rig.disturb(Transit::Swallowed, |to, it| to == 1 && is_accept(it));
         survives_its_coordinator(rig).await
@@ -292,7 +294,7 @@ fn an_acknowledged_step_survives_as_rows_on_the_third_node() {
 }
 
 #[test]
-fn a_step_that_a_takeover_has_kept_survives_the_next_one() {
+fn a_write_recovered_by_one_failover_survives_the_next() {
     check(
         3,
         &[
@@ -308,7 +310,7 @@ fn a_step_that_a_takeover_has_kept_survives_the_next_one() {
 }
 
 #[test]
-fn a_step_that_a_reader_has_missed_does_not_return_with_its_coordinator() {
+fn a_write_discarded_by_failover_does_not_reappear_with_the_old_coordinator() {
     check(3, &[Bug::GatherOmitsFences], async |rig| {
         rig.disturb(Transit::Swallowed, |_, it| is_accept(it));
         rig.kill_during("MSET a new b new").await;
@@ -328,7 +330,7 @@ fn a_step_that_a_reader_has_missed_does_not_return_with_its_coordinator() {
 }
 
 #[test]
-fn an_owner_that_has_lost_a_step_does_not_count_again_without_it_even_if_writes_ask_for_all() {
+fn a_wiped_owner_causes_no_stale_read_even_if_w_equals_n() {
     simulate(async {
         let mut config = SimConfig {
             spread: false,
@@ -355,7 +357,7 @@ fn an_owner_that_has_lost_a_step_does_not_count_again_without_it_even_if_writes_
     });
 }
 
-/// Node 0 reaches the others, which do not reach it and replace it.
+/// Fails all requests to node 0, so that the others replace it as coordinator without its knowledge.
 async fn depose_unnoticed(rig: &Rig) {
     rig.network(|to, _| {
         if to == 0 {
@@ -369,7 +371,7 @@ async fn depose_unnoticed(rig: &Rig) {
 }
 
 #[test]
-fn a_deposed_coordinator_commits_nothing_on_its_old_rows() {
+fn a_deposed_coordinator_commits_no_write_based_on_stale_rows() {
     check(3, &[Bug::DeposalIgnored], async |rig| {
         depose_unnoticed(rig).await;
         rig.say(0, "GETSET a newer").await != Reply::bulk("old")
@@ -377,7 +379,7 @@ fn a_deposed_coordinator_commits_nothing_on_its_old_rows() {
 }
 
 #[test]
-fn a_deposed_coordinator_reads_nothing_from_its_old_rows() {
+fn a_deposed_coordinator_serves_no_stale_reads() {
     check(3, &[Bug::TermNotConfirmed], async |rig| {
         depose_unnoticed(rig).await;
         rig.say(0, "GET a").await != Reply::bulk("old")
@@ -387,7 +389,7 @@ fn a_deposed_coordinator_reads_nothing_from_its_old_rows() {
 #[test]
 fn a_forwarded_write_whose_reply_is_lost_is_done_once_and_answered() {
     check(5, &[Bug::RepliesForgotten], async |rig| {
-        // An owner would remember the reply itself.
+        // Send from a non-owner, since an owner would have the reply stored locally.
         let owners = rig.world.owners(rig.world.config.partitions.of_key(b"n"));
         let sender = (0..5).find(|at| !owners.contains(at)).unwrap();
         assert_eq!(rig.say(sender, "SET n 0").await, Reply::ok());
@@ -430,7 +432,7 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
 }
 
 #[test]
-fn a_forwarded_write_that_arrives_after_its_repetition_is_refused() {
+fn a_delayed_forwarded_write_is_refused_after_its_retry() {
     check(
         3,
         &[Bug::AttemptNotSuperseded, Bug::AttemptUnderAnyTerm],
@@ -439,7 +441,7 @@ fn a_forwarded_write_that_arrives_after_its_repetition_is_refused() {
 }
 
 #[test]
-fn a_forwarded_write_to_all_owners_does_not_begin_after_its_answer() {
+fn a_delayed_forwarded_write_is_refused_after_its_retry_if_w_equals_n() {
     check(3, &[Bug::AttemptUnderAnyTerm], async |rig| {
         (0..3).for_each(|at| {
             rig.world
@@ -455,7 +457,7 @@ fn a_forwarded_write_to_all_owners_does_not_begin_after_its_answer() {
 }
 
 #[test]
-fn a_step_whose_runner_dies_after_preparing_one_part_leaves_nothing() {
+fn a_multi_key_write_aborts_if_its_node_dies_after_preparing_one_part() {
     check(
         5,
         &[Bug::IntentNamesNoOtherParts, Bug::RejectedIsChosen],
@@ -470,7 +472,7 @@ fn a_step_whose_runner_dies_after_preparing_one_part_leaves_nothing() {
 }
 
 #[test]
-fn a_step_whose_runner_dies_after_applying_its_own_part_is_finished() {
+fn a_multi_key_write_completes_if_its_node_dies_after_applying_one_part() {
     check(5, &[Bug::SilentRunnerMeansAbort], async |rig| {
         let (a, b) = rig.keys_apart().await;
         rig.disturb(Transit::Swallowed, |_, it| {
@@ -489,7 +491,7 @@ fn a_step_whose_runner_dies_after_applying_its_own_part_is_finished() {
 }
 
 #[test]
-fn commands_on_the_keys_of_an_undecidable_step_time_out_despite_large_work() {
+fn commands_blocked_by_an_in_doubt_commit_time_out_despite_large_commands() {
     check(8, &[], async |rig| {
         let world = &rig.world;
         let partition = |key: &String| world.config.partitions.of_key(key.as_bytes());
@@ -534,7 +536,7 @@ fn commands_on_the_keys_of_an_undecidable_step_time_out_despite_large_work() {
             partition: partition(&a),
         };
         let _large = world.node(at).unwrap().0.coordinator.progress.begin(region);
-        // The two steps take turns at the lock of `c`, before they wait for `b`.
+        // Two of the transactions contend for the lock on `c` before they wait for `b`.
         let both = [format!("SET {b} 1"), format!("SET {c} 1")];
         let steps = join_all([&both[..1], &both, &both].map(|it| exec(world, at, it)));
         for outcome in timeout(LONG * 6, steps)
@@ -548,7 +550,7 @@ fn commands_on_the_keys_of_an_undecidable_step_time_out_despite_large_work() {
 }
 
 #[test]
-fn a_step_that_one_coordinator_cannot_prepare_is_not_done_anywhere() {
+fn a_multi_key_write_aborts_everywhere_if_one_coordinator_cannot_prepare() {
     check(5, &[Bug::AbortIsApplied], async |rig| {
         let (a, b) = rig.keys_apart().await;
         rig.disturb(Transit::Swallowed, is_prepare);
@@ -563,7 +565,7 @@ fn a_step_that_one_coordinator_cannot_prepare_is_not_done_anywhere() {
 }
 
 #[test]
-fn of_two_runners_that_want_a_key_of_a_third_coordinator_one_wins() {
+fn exactly_one_of_two_concurrent_msetnx_on_a_shared_remote_key_succeeds() {
     check(5, &[Bug::WritersShareLocks], async |rig| {
         let [a, b, c] = [0, 1, 2].map(|at| coordinated_by(&rig.world, at).next().unwrap());
         assert_eq!(
@@ -580,9 +582,9 @@ fn of_two_runners_that_want_a_key_of_a_third_coordinator_one_wins() {
     });
 }
 
-/// The rows of a list are named by dots, so each new reservation makes a step read rows that it has not read before.
+/// List rows are keyed by dot, so each new reservation of dots makes the command read rows that it has not fetched yet.
 #[test]
-fn a_push_across_coordinators_ends_while_its_region_takes_other_writes() {
+fn lmove_across_coordinators_is_not_starved_by_other_writes() {
     check(5, &[], async |rig| {
         let (a, b) = rig.keys_apart().await;
         let (from, to, busy) = (
@@ -619,7 +621,7 @@ async fn keys_of_a_minority(world: &World) -> [String; 2] {
 }
 
 #[test]
-fn sloppy_parts_are_not_applied_while_only_their_runner_has_them_all() {
+fn a_sloppy_quorum_mset_is_not_applied_until_its_intent_is_replicated() {
     check(5, &[], async |rig| {
         let [a, b] = keys_of_a_minority(&rig.world).await;
         rig.disturb(Transit::Failed, |_, it| {
@@ -636,7 +638,7 @@ fn sloppy_parts_are_not_applied_while_only_their_runner_has_them_all() {
 }
 
 #[test]
-fn a_step_without_a_majority_is_finished_if_its_runner_dies_between_two_deliveries() {
+fn a_sloppy_quorum_mset_completes_if_its_node_dies_after_applying_one_key() {
     check(5, &[Bug::IntentNotStored], async |rig| {
         let world = &rig.world;
         let [a, b] = keys_of_a_minority(world).await;
@@ -655,10 +657,10 @@ fn a_step_without_a_majority_is_finished_if_its_runner_dies_between_two_deliveri
 }
 
 #[test]
-fn sloppy_parts_are_dropped_if_a_fenced_part_of_their_step_is_rejected() {
+fn an_mset_drops_its_sloppy_quorum_part_if_its_majority_part_is_rejected() {
     check(5, &[Bug::IntentNamesNoOtherParts], async |rig| {
         let world = &rig.world;
-        // The first has one owner among nodes 2 to 4, and the second has most of them there.
+        // Among nodes 2 to 4, key `a` has only one owner and key `b` has a majority.
         let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
         let a = keys_of(world, 2)
             .find(|key| owners(key).iter().all(|at| *at <= 2))

@@ -1,4 +1,4 @@
-//! Values that take many timeouts to travel: parts are tiny here, and each takes a round trip.
+//! Values whose transfer outlasts many peer timeouts. These tests use tiny chunks, each of which takes a round trip.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +70,7 @@ async fn run(world: Arc<World>, args: Arguments) -> Reply {
 }
 
 #[test]
-fn a_write_that_travels_for_many_timeouts_is_acknowledged_and_holds_up_no_other() {
+fn a_large_write_that_outlasts_many_timeouts_succeeds_and_blocks_no_other() {
     for seed in 0..3 {
         simulate(async {
             let (world, key, small) = slow_cluster(seed).await;
@@ -159,7 +159,7 @@ fn a_large_command_is_acknowledged_while_the_first_coordinator_of_its_key_return
 }
 
 #[test]
-fn a_transfer_that_stands_still_is_given_up() {
+fn a_stalled_transfer_of_a_large_value_times_out() {
     simulate(async {
         let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
         let large = tokio::spawn(set_large(world.clone(), key));
@@ -173,10 +173,10 @@ fn a_transfer_that_stands_still_is_given_up() {
     });
 }
 
-/// Fetching the value takes longer than the pause between two patches. A replica that dropped those that come meanwhile
-/// would never have the base of the next one.
+/// Fetching the value takes longer than the interval between patches. A replica that dropped the patches received meanwhile would
+/// never have the base version of the next one.
 #[test]
-fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
+fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
     simulate(async {
         let (world, key, _) = slow_cluster(1).await;
         world.crash(2, Crash::Kill);
@@ -188,7 +188,7 @@ fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
             wanted[at] = b'x';
             send(&world, 1, &format!("{prefix}SETRANGE {key} {at} x")).await
         };
-        // They last 19 s, and the value travels for 15.
+        // These patches take 19 s, and transferring the value takes 15 s.
         for at in 0..800 {
             assert!(!patch(at * 7, "").await.is_error());
         }
@@ -211,9 +211,9 @@ fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
     });
 }
 
-/// A takeover waits for the large writes of its rival, so two that were deposed would wait for each other.
+/// A takeover waits for the other coordinator's large writes, so two deposed coordinators could deadlock.
 #[test]
-fn nobody_waits_for_a_large_write_that_was_deposed() {
+fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
     simulate(async {
         let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
         let coordinator = world.node(1).unwrap().0.coordinator.clone();
@@ -263,7 +263,7 @@ fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
             .layout
             .stage_edit(&LayoutRequest::Leave(node), true)
             .unwrap();
-        // From then on no change of layout waits for its commands.
+        // Once the node owns no partition, no layout change waits for its commands.
         let has_handed_over = || {
             let view = leaving.coordinator.view.load();
             !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))

@@ -1,4 +1,4 @@
-//! Clusters that grow, shrink and lose machines for good, while they are written to.
+//! Clusters that grow, shrink and permanently lose nodes under write load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ fn with_spares(nodes: usize, spares: usize) -> SimConfig {
         },
         ..config(nodes, 3, 16)
     };
-    // Of one node as of many.
+    // Use R = W = 2 even if the cluster starts with one node.
     (config.options.read_quorum, config.options.write_quorum) = (2, 2);
     config
 }
@@ -56,7 +56,7 @@ async fn write(world: &World, round: usize) {
     }
 }
 
-/// Reads all of them through every member.
+/// Reads all keys through every member, and checks their values.
 async fn read(world: &World, round: usize) {
     for at in world.members() {
         for key in 0..KEYS {
@@ -70,7 +70,7 @@ async fn read(world: &World, round: usize) {
     }
 }
 
-/// Keeps reading and writing until no change is on its way: nothing may be refused, and nothing missed.
+/// Reads and writes until the layout change completes. No command may be refused, and no read may be stale.
 async fn serve_until_it_rests(world: &Arc<World>, round: usize) -> Membership {
     let rests = tokio::spawn({
         let world = world.clone();
@@ -87,7 +87,7 @@ async fn serve_until_it_rests(world: &Arc<World>, round: usize) -> Membership {
         let other = members[(turn / 3) % members.len()];
         let seen = send(world, one, &format!("GETSET key:{key} {}", round + turn)).await;
         if seen == Reply::NilArray && !world.members().contains(&one) {
-            // It left before it could say whether that was done: it was, or was not.
+            // The node left before replying, so the write may or may not have been applied.
             let now = send(world, world.members()[0], &format!("GET key:{key}")).await;
             assert!(
                 [last[&key], round + turn]
@@ -113,7 +113,7 @@ async fn serve_until_it_rests(world: &Arc<World>, round: usize) -> Membership {
         }
         last.insert(key, round + turn);
         let told = send(world, other, &format!("GET key:{key}")).await;
-        // It may have left since, and refuse; but it says nothing that is not so.
+        // A node that has left may refuse the read, but must not return a wrong value.
         let has_left =
             !world.members().contains(&other) && matches!(told, Reply::Error(_) | Reply::NilArray);
         let is_right = told == Reply::bulk((round + turn).to_string());
@@ -135,9 +135,9 @@ async fn all_is_well(world: &World) {
     }
 }
 
-/// A new node asks for its share only once all members know it; before that, writes would find too few new owners.
+/// A new node requests partitions only once all members know it; before that, writes would reach too few new owners.
 #[test]
-fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() {
+fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_load() {
     simulate(async {
         let world = started(with_spares(1, 4), 1).await;
         write(&world, 1).await;
@@ -185,7 +185,7 @@ fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() 
 }
 
 #[test]
-fn every_node_says_how_long_a_new_owner_will_take() {
+fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
     simulate(async {
         let mut config = with_spares(3, 1);
         config.partitions = Partitions::new(64).unwrap();
@@ -219,7 +219,7 @@ fn every_node_says_how_long_a_new_owner_will_take() {
 }
 
 #[test]
-fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
+fn one_of_two_concurrent_layout_changes_applies_and_the_other_stays_staged() {
     simulate(async {
         let world = started(with_spares(4, 0), 2).await;
         write(&world, 1).await;
@@ -229,7 +229,7 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
             weight: Some(weight),
             zone: None,
         };
-        // Neither has heard of the other's.
+        // Two nodes propose layout changes concurrently.
         node(&world, 0)
             .layout
             .stage_edit(&wish(1, 3), true)
@@ -305,7 +305,7 @@ fn a_dead_node_is_replaced_in_one_step() {
 }
 
 #[test]
-fn a_change_goes_on_wherever_somebody_dies_in_the_middle() {
+fn a_layout_change_completes_despite_crashes_at_random_points() {
     simulate(async {
         for seed in 0..20 {
             let world = started(with_spares(3, 1), seed).await;
@@ -333,12 +333,12 @@ fn a_change_goes_on_wherever_somebody_dies_in_the_middle() {
 
 /// No node is ready while all wait for the lost one, so a node that is not ready must accept the removal.
 #[test]
-fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
+fn nodes_that_are_not_ready_can_remove_the_dead_member_they_wait_for() {
     simulate(async {
         let world = started(with_spares(3, 0), 8).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        // One breaks, another comes back with nothing, and the third has just started: each waits for another to count.
+        // Node 2 is lost, node 1 restarts empty and node 0 restarts intact, so neither survivor can become ready.
         [1, 2].iter().for_each(|at| world.crash(*at, Crash::Wipe));
         world.crash(0, Crash::Kill);
         [0, 1].iter().for_each(|at| world.start(*at));
@@ -368,7 +368,7 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
 }
 
 #[test]
-fn reads_at_any_node_find_all_writes_while_a_cluster_of_sole_owners_grows_over_slow_links() {
+fn reads_see_all_writes_while_an_unreplicated_cluster_grows_over_slow_links() {
     simulate(async {
         let config = SimConfig {
             operators: Operators {
@@ -394,7 +394,7 @@ fn reads_at_any_node_find_all_writes_while_a_cluster_of_sole_owners_grows_over_s
     });
 }
 
-/// Reads a key at one node after the other, and now and then writes it.
+/// Reads and sometimes writes a key through each node in turn. Returns whether every read saw the latest write.
 async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
     let end = Instant::now() + LONG / 4;
     let mut last = 1;
@@ -404,7 +404,7 @@ async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
         }
         if (turn + key).is_multiple_of(4) {
             if send(&world, turn % 3, &format!("SET key:{key} {turn}")).await != Reply::ok() {
-                // Two coordinated it in that moment, and nobody knows whether it was done.
+                // The key briefly had two coordinators, so the write's outcome is unknown.
                 break;
             }
             last = turn;
@@ -419,7 +419,7 @@ async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
 }
 
 #[test]
-fn who_is_cut_off_holds_a_change_up_and_nothing_else() {
+fn an_isolated_node_delays_a_layout_change_but_no_commands() {
     simulate(async {
         let world = started(with_spares(5, 1), 6).await;
         write(&world, 1).await;
@@ -451,7 +451,7 @@ fn who_is_cut_off_holds_a_change_up_and_nothing_else() {
 }
 
 #[test]
-fn a_database_gets_another_n_and_nobody_notices() {
+fn the_replication_factor_of_a_database_changes_without_client_errors() {
     simulate(async {
         let world = started(with_spares(5, 0), 6).await;
         let mut round = 1_000;
@@ -482,7 +482,7 @@ fn a_database_gets_another_n_and_nobody_notices() {
 }
 
 #[test]
-fn a_node_that_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
+fn a_non_owner_coordinator_reads_from_a_sole_owner_that_has_just_restarted() {
     simulate(async {
         let world = started(with_spares(4, 0), 7).await;
         node(&world, 0)
@@ -511,7 +511,7 @@ fn a_node_that_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
                     let elsewhere = view.coordinator(region.partition)
                         != view.ring.owners_of(region).first().copied();
                     match send(&world, 0, &asked(key)).await {
-                        // Where its only owner is not seen yet.
+                        // Reads fail while the key's only owner is still considered down.
                         Reply::Error(_) => {}
                         told => {
                             assert_eq!(
@@ -531,9 +531,9 @@ fn a_node_that_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
     });
 }
 
-/// A silent member may hold data, so the first layout must no longer be recomputed without a transfer.
+/// An unreachable member may hold data, so the initial layout must not be recomputed without a data transfer.
 #[test]
-fn a_joining_node_takes_no_places_from_one_that_took_the_first_writes_and_is_away() {
+fn a_joining_node_does_not_displace_an_unreachable_owner_of_the_first_writes() {
     simulate(async {
         let mut config = with_spares(3, 1);
         (
@@ -543,7 +543,7 @@ fn a_joining_node_takes_no_places_from_one_that_took_the_first_writes_and_is_awa
         ) = (1, 1, 1);
         config.options.strict = StrictDatabases::All;
         let world = started(config, 9).await;
-        // Nobody hears that it has data.
+        // Isolate node 0, so that its peers never learn that it has data.
         let ways = [(0, 1), (0, 2), (1, 0), (2, 0)];
         ways.iter()
             .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));
@@ -581,7 +581,7 @@ fn a_joining_node_takes_no_places_from_one_that_took_the_first_writes_and_is_awa
 }
 
 #[test]
-fn a_change_ends_although_the_only_one_that_was_to_own_something_is_gone_for_good() {
+fn a_layout_change_finishes_after_its_only_pending_owner_is_removed() {
     simulate(async {
         let mut config = with_spares(3, 1);
         (

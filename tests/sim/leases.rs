@@ -1,4 +1,4 @@
-//! Read leases: when reads ask nobody, and that a deposed coordinator's never outlast its successor's first write.
+//! Read leases allow local reads, and expire before a new coordinator acknowledges its first write.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const REGION: Region = Region {
     partition: Partition(0),
 };
 
-/// Three nodes whose coordinator has `k`, has been read from for `ms`, and holds leases.
+/// Starts a cluster, writes `k`, and reads it for `ms` milliseconds so that the coordinator holds read leases.
 async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
     let cluster = Cluster::in_world(started_with(config, ms, plant).await).await;
     assert_eq!(cluster.insist(0, STRICT, "SET k old").await, Reply::ok());
@@ -47,7 +47,7 @@ fn cut_off_the_coordinator(cluster: &Cluster) {
         .for_each(|other| cluster.part(0, other, Some(Cut::Refuse)));
 }
 
-/// What a read of `k` reports of how it was answered.
+/// Reads `k` with the REPORT option, and returns the report's fields.
 async fn reported(cluster: &Cluster, quorum: Quorum) -> Vec<(Reply, Reply)> {
     let quorum = Quorum {
         report: true,
@@ -60,7 +60,7 @@ async fn reported(cluster: &Cluster, quorum: Quorum) -> Vec<(Reply, Reply)> {
 }
 
 #[test]
-fn a_read_asks_nobody_while_leases_hold_and_says_so() {
+fn a_read_under_leases_contacts_no_peer_and_is_reported_as_leased() {
     simulate(async {
         let cluster = leased(config(3, 3, 1), None, 100).await;
         let says_leased = (bulk("leased"), Reply::Int(1));
@@ -81,7 +81,7 @@ fn a_read_asks_nobody_while_leases_hold_and_says_so() {
 }
 
 #[test]
-fn a_takeover_at_any_moment_of_a_lease_acknowledges_nothing_before_it_has_ended() {
+fn a_new_coordinator_acknowledges_no_write_before_the_old_lease_expires() {
     let stale_reads = |plant| {
         let moments = (100..240).step_by(7);
         let runs = moments.flat_map(|ms| [-25_000, 25_000].map(|drift| (ms, drift)));
@@ -94,7 +94,7 @@ fn a_takeover_at_any_moment_of_a_lease_acknowledges_nothing_before_it_has_ended(
                 };
                 let cluster = leased(config, plant, *ms).await;
                 cut_off_the_coordinator(&cluster);
-                // As if they had seen its process end, so that they take over at once.
+                // Report the coordinator as dead to its peers, so that they take over immediately.
                 let former = cluster.world.id(cluster.order[0]);
                 (1..3).for_each(|place| cluster.node(place).gossip.lost(former));
                 assert_eq!(cluster.insist(1, STRICT, "SET k new").await, Reply::ok());
@@ -110,7 +110,7 @@ fn a_takeover_at_any_moment_of_a_lease_acknowledges_nothing_before_it_has_ended(
 }
 
 #[test]
-fn a_coordinator_that_stood_still_notices_before_it_answers() {
+fn a_paused_coordinator_serves_no_read_under_an_expired_lease() {
     let read = |plant| {
         simulate(async move {
             let cluster = leased(config(3, 3, 1), plant, 100).await;
@@ -128,7 +128,7 @@ fn a_coordinator_that_stood_still_notices_before_it_answers() {
 }
 
 #[test]
-fn a_claim_waits_for_a_lease_only_if_its_holder_does_not_answer() {
+fn a_takeover_waits_for_lease_expiry_only_if_the_holder_is_unreachable() {
     let waited = |is_cut_off| {
         simulate(async move {
             let cluster = leased(config(3, 3, 1), None, 100).await;
@@ -146,9 +146,9 @@ fn a_claim_waits_for_a_lease_only_if_its_holder_does_not_answer() {
     assert!(waited(true) > Duration::from_millis(100));
 }
 
-/// It may have lost the terms that it knew, and have rows that it got under them.
+/// A restarted owner may have lost terms while keeping rows written under them.
 #[test]
-fn an_owner_that_started_again_is_asked_for_no_lease_until_it_was_pulled_from() {
+fn no_lease_is_requested_from_a_restarted_owner_before_syncing_from_it() {
     simulate(async {
         let cluster = leased(config(3, 3, 1), None, 100).await;
         let (leases, owner) = (

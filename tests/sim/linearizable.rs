@@ -1,4 +1,4 @@
-//! The checker of single keys refuses small wrong histories, and accepts their lawful neighbours.
+//! The single-key linearizability checker rejects small invalid histories, and accepts similar valid ones.
 
 use porcupine_rs::CheckResult;
 
@@ -6,7 +6,7 @@ use super::list_append::history::Outcome;
 use super::single_keys::check::{Call, check};
 use super::single_keys::plan::{OPEN_WRITES, REPLIES};
 
-/// Calls are written `began command = reply`. Each lasts for five moments, so those at 1 and 2 overlap.
+/// Checks a history of calls in the form `start command = reply`. Each lasts five ticks, so those at 1 and 2 overlap.
 fn verdict(history: &str) -> CheckResult {
     let call = |text: &str| {
         let (began, rest) = text.split_once(' ').unwrap();
@@ -38,7 +38,7 @@ fn assert_only(history: &str, right: &str, wrong: &str) {
 }
 
 #[test]
-fn concurrent_writes_of_every_type_must_see_each_other() {
+fn the_checker_requires_a_serial_order_of_concurrent_writes_of_every_type() {
     assert_only("1 SET a NX = ?; 2 SET b NX = OK", "nil", "OK");
     assert_only("1 GETSET a = ?; 2 GETSET b = nil", "b", "nil");
     assert_only("1 APPEND a = 2; 2 APPEND b = 1; 10 GET = ?", "ba", "ab");
@@ -51,7 +51,7 @@ fn concurrent_writes_of_every_type_must_see_each_other() {
 }
 
 #[test]
-fn a_read_must_not_be_stale() {
+fn the_checker_rejects_stale_reads() {
     assert_only("1 SET a = OK; ? GET = nil", "2", "10");
     assert_only("1 GET = a; 5 SET a = OK; 8 GET = ?", "a", "nil");
     assert_only("1 SADD a = 1; 10 DEL = 1; 20 SMEMBERS = ?", "[]", "[a]");
@@ -73,7 +73,7 @@ fn a_write_in_doubt_happens_at_most_once_and_a_refused_one_never() {
 }
 
 #[test]
-fn an_unknown_write_happens_before_the_next_answer_or_never() {
+fn a_write_of_unknown_outcome_must_apply_before_the_next_reply_or_never() {
     assert_only("1 INCR = ?; 10 GET = nil; 20 GET = 1", "OPEN", "UNKNOWN");
     assert_only("1 INCR = UNKNOWN; ? GET = nil; 20 GET = 1", "5", "10");
     assert_only("1 INCR = UNKNOWN; 10 GET = ?; 20 GET = 1", "REFUSED", "nil");
@@ -81,7 +81,7 @@ fn an_unknown_write_happens_before_the_next_answer_or_never() {
 }
 
 #[test]
-fn the_search_ends_with_as_many_writes_in_doubt_as_a_key_can_have() {
+fn the_checker_terminates_with_the_maximum_number_of_in_doubt_writes() {
     let writes = (0..OPEN_WRITES).map(|n| format!("{n} RPUSH v{n} = OPEN"));
     let reads = (0..REPLIES).map(|n| format!("{} LLEN = 0", 20 + 2 * n));
     let history = Vec::from_iter(writes.chain(reads)).join("; ");

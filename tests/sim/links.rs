@@ -1,4 +1,4 @@
-//! Links that break one at a time, and what waited in them.
+//! Failures of individual network links, and messages that they delay.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::scenarios::{config, started_with};
 use super::simulate;
 
 const LONG: Duration = Duration::from_secs(60);
-/// In which only owners count.
+/// The database with strict quorums, in which only owners count.
 const STRICT: Db = Db(1);
 
 async fn say(world: &World, at: usize, words: &str) -> Reply {
@@ -32,7 +32,7 @@ fn is_unknown(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(text) if text.starts_with(b"UNKNOWN"))
 }
 
-/// Three owners of one partition, in the order in which they coordinate, all in a strict database.
+/// Starts three owners of one partition with a strict database, and returns their indexes in preference order.
 async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
     let mut config = super::scenarios::unfenced(3, 3, 1);
     config.options.strict = StrictDatabases::These(vec![1]);
@@ -52,16 +52,16 @@ fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
     );
 }
 
-/// What came of increments.
+/// Statistics of a series of increments.
 #[derive(Debug, Default)]
 struct Counted {
-    /// How many were not told their number.
+    /// The number of increments that returned no value.
     unknown: usize,
-    /// How long all of them took together.
+    /// The total latency of all increments.
     waited: Duration,
 }
 
-/// Two at a time, through different nodes, while links are broken in several ways. No number may be given twice.
+/// Runs pairs of concurrent increments through different nodes under various link failures. No value may be returned twice.
 fn count_beside(plant: Option<Plant>) -> Counted {
     let mut counted = Counted::default();
     for (seed, ways) in (0..).zip([
@@ -107,9 +107,9 @@ fn count_beside(plant: Option<Plant>) -> Counted {
     counted
 }
 
-/// Until the third node's word counts, both ends of a link that refuses coordinate.
+/// Both ends of a broken link act as coordinator until they learn from the third node that the other is alive.
 #[test]
-fn a_coordinator_that_does_not_hear_that_it_was_deposed_writes_beside_its_successor() {
+fn a_coordinator_creates_siblings_only_if_it_ignores_being_deposed() {
     let is_replaced = |plant| {
         simulate(async {
             let (world, owners) = three(1, plant).await;
@@ -134,9 +134,9 @@ fn a_coordinator_that_does_not_hear_that_it_was_deposed_writes_beside_its_succes
     );
 }
 
-/// Its clock is ahead, so that plain reads would show it.
+/// The deposed coordinator's clock is ahead, so GET would return its value if that survived as a sibling.
 #[test]
-fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
+fn an_unacknowledged_write_of_a_deposed_coordinator_yields_to_its_successors() {
     for seed in 0..8 {
         simulate(async {
             let (world, owners) = three(seed, None).await;
@@ -155,7 +155,7 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
             }
             world.calm();
             assert!(world.settled(LONG).await);
-            // Nobody writes any more.
+            // The stale value must disappear without any further write.
             sleep(Duration::from_secs(3)).await;
             let alone = say(&world, later, "DYNAMO.GET a").await;
             for at in owners {
@@ -170,9 +170,9 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
     }
 }
 
-/// The later coordinator removes the SET before its own coordinator hears that it was deposed.
+/// The new coordinator discards the value before the old one, which wrote it, learns that it was deposed.
 #[test]
-fn a_set_that_was_removed_as_deposed_is_not_acknowledged() {
+fn a_write_discarded_by_the_next_coordinator_is_not_acknowledged() {
     let mut removed = 0;
     for seed in 0..8 {
         simulate(async {
@@ -207,7 +207,7 @@ fn a_set_that_was_removed_as_deposed_is_not_acknowledged() {
 }
 
 #[test]
-fn what_was_given_up_is_not_done_when_the_network_is_whole_again() {
+fn a_timed_out_write_is_not_applied_after_the_network_heals() {
     assert_eq!(done_late(None), 0);
     assert!(
         done_late(Some(Plant::CommandsWithoutEnd)) > 0,
@@ -215,14 +215,14 @@ fn what_was_given_up_is_not_done_when_the_network_is_whole_again() {
     );
 }
 
-/// In how many runs a command that was given up came to be seen a minute later, over one that was acknowledged.
+/// Counts the runs in which a timed-out write arrives a minute late and overwrites an acknowledged one.
 fn done_late(plant: Option<Plant>) -> usize {
     let mut late = 0;
     for seed in 0..5 {
         simulate(async {
             let (world, owners) = three(seed, plant).await;
             assert_eq!(say(&world, owners[1], "SET k old").await, Reply::ok());
-            // What is sent from now on arrives in a minute.
+            // Delay the coordinator's messages by a minute, by pausing it or stalling its links.
             let sleeps = seed % 2 == 0;
             for other in owners[1..].iter().filter(|_| !sleeps) {
                 world.set_cut(owners[0], *other, Some(Cut::Stall));
@@ -250,9 +250,9 @@ fn done_late(plant: Option<Plant>) -> usize {
     late
 }
 
-/// Otherwise the next coordinator, which has not heard of that increment, gives the number again.
+/// If the next coordinator lacked the unacknowledged increment, it would return the same value again.
 #[test]
-fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_includes_it() {
+fn an_unacknowledged_increment_survives_failover_once_a_reply_includes_it() {
     simulate(async {
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);
@@ -262,7 +262,7 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
             Reply::Int(1)
         );
         sleep(Duration::from_secs(10)).await;
-        // As a former coordinator leaves it that died after it had told this node alone.
+        // Simulate an increment whose coordinator died after replicating it to this node only.
         let region = Region {
             db: Db(0),
             partition: Partition(0),
@@ -303,9 +303,9 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
     });
 }
 
-/// A deposed increment that is counted again must not get the number of one that followed it.
+/// An increment that is retried after its coordinator was deposed must not return the same value as a later one.
 #[test]
-fn strict_increments_that_are_in_flight_while_coordinators_change_get_numbers_of_their_own() {
+fn strict_increments_return_unique_values_while_coordinators_change() {
     for (seed, words) in (0..20).zip(["INCR n", "HINCRBY h f 1"].into_iter().cycle()) {
         simulate(async {
             let mut config = config(3, 3, 1);

@@ -1,13 +1,15 @@
-//! Whole clusters under a seed: chaos, calm, checks. See `redynamo::sim`.
+//! Deterministic simulation of whole clusters: each seed injects faults, heals them, and checks the result. See `redynamo::sim`.
 //!
-//! `REDYNAMO_SEEDS=n` runs n seeds, from `REDYNAMO_FIRST=k` on; `REDYNAMO_SEED=k` runs that one and tells what it drew.
-//! `REDYNAMO_LOG=1` with it tells all that clients and nodes did; `REDYNAMO_SHRINK=1` leaves out all faults that it does not
-//! take to fail; with `REDYNAMO_COLLECTIONS=1` half of the commands are about collections. `REDYNAMO_STILL=1` has nobody
-//! change layouts, as it was when earlier seeds were found; `REDYNAMO_ALIKE=1` has all databases have one N,
-//! `REDYNAMO_ALIKE=0` runs only those of the seeds in which they have not; `REDYNAMO_ONLY_LINKS=1` lets nobody end;
-//! `REDYNAMO_BUG=Name` with a seed plants that bug.
-//! The long run is
-//! `REDYNAMO_SEEDS=200000 cargo test --release --test sim seeds_keep -- --nocapture`.
+//! Environment variables:
+//! - `REDYNAMO_SEEDS=n` runs n seeds, starting at `REDYNAMO_FIRST`.
+//! - `REDYNAMO_SEED=k` replays one seed and prints its configuration. With it, `REDYNAMO_LOG=1` logs all events,
+//!   `REDYNAMO_SHRINK=1` removes the faults that the failure does not need, and `REDYNAMO_BUG=Name` plants a bug.
+//! - `REDYNAMO_COLLECTIONS=1` makes half of the commands use collections.
+//! - `REDYNAMO_STILL=1` disables layout changes.
+//! - `REDYNAMO_ALIKE=1` gives all databases the same N; `REDYNAMO_ALIKE=0` runs only seeds in which N differs.
+//! - `REDYNAMO_ONLY_LINKS=1` disables crashes.
+//!
+//! The long run is `REDYNAMO_SEEDS=200000 cargo test --release --test sim seeds_keep -- --nocapture`.
 
 #![allow(
     clippy::unwrap_used,
@@ -78,7 +80,7 @@ use redynamo::sim::{Choice, Plant, run};
 /// How many seeds a plain `cargo test` runs.
 const SEEDS: u64 = 100;
 
-/// Runs `work` where time passes only when nobody has anything to do.
+/// Runs `work` in simulated time, which advances only when all tasks are idle.
 fn simulate<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -96,17 +98,17 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn seeds_keep_every_promise() {
+fn random_simulation_seeds_keep_all_consistency_guarantees() {
     if let Some(seed) = number("REDYNAMO_SEED") {
         return replay(seed);
     }
     keep_promises(SEEDS, wants_collections());
 }
 
-/// Strict clients notice a broken link by refusals and unknown outcomes, and by nothing else.
-/// An increment that a later coordinator has already counted must be UNKNOWN, or two clients get one number.
+/// With strict quorums, a broken link causes only refusals and unknown outcomes. An increment that a later coordinator has
+/// already counted must return UNKNOWN, or two clients would get the same value.
 #[test]
-fn strict_databases_are_exact_whatever_links_break() {
+fn strict_quorums_stay_consistent_whatever_links_break() {
     let summary = run_all_as(
         0..number("REDYNAMO_SEEDS").unwrap_or(SEEDS / 10),
         &Choice {
@@ -167,7 +169,7 @@ fn replay(seed: u64) {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn simulation_is_deterministic_so_one_seed_is_one_run() {
     for seed in [1, 7, 23, 40, 77] {
         let (one, other) = (run_seed(seed, None), run_seed(seed, None));
         assert_eq!(
@@ -178,8 +180,8 @@ fn one_seed_is_one_run() {
     }
 }
 
-/// Whole clusters whose clients share sets, hashes and whatever else has elements.
+/// Runs the simulation with clients that share sets, hashes and other collections.
 #[test]
-fn collections_keep_their_promises_under_overlapping_faults() {
+fn collections_keep_their_consistency_guarantees_under_overlapping_faults() {
     keep_promises(SEEDS / 10, true);
 }

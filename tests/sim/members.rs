@@ -1,4 +1,4 @@
-//! Membership: failure detection on networks that lose, cut and stop, and decisions about members.
+//! Membership: failure detection under message loss, network partitions and pauses, and the admission and removal of members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ fn lives(world: &World, by: usize, about: usize) -> bool {
         .is_live(world.id(about))
 }
 
-/// How long it takes until `by` takes `about` for away.
+/// Waits until node `by` considers node `about` down, and returns the time taken.
 async fn noticed(world: &World, by: usize, about: usize) -> Duration {
     let began = Instant::now();
     while lives(world, by, about) {
@@ -48,7 +48,7 @@ async fn noticed(world: &World, by: usize, about: usize) -> Duration {
 }
 
 #[test]
-fn nobody_is_taken_for_dead_on_a_network_that_loses_every_fifth_message() {
+fn no_node_is_declared_down_at_twenty_percent_message_loss() {
     simulate(async {
         let world = started(config(5, 3, 4), 1).await;
         world.net.set_weather(Weather {
@@ -71,7 +71,7 @@ fn nobody_is_taken_for_dead_on_a_network_that_loses_every_fifth_message() {
 }
 
 #[test]
-fn a_node_that_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_network_that_loses() {
+fn a_dead_paused_or_unreachable_node_is_detected_within_three_seconds() {
     simulate(async {
         for seed in 0..10 {
             let world = started(config(3, 3, 1), seed).await;
@@ -102,7 +102,7 @@ fn a_node_that_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_net
 }
 
 #[test]
-fn a_link_that_breaks_under_calls_makes_nobody_dead() {
+fn connection_resets_during_requests_mark_no_node_as_down() {
     simulate(async {
         let world = started(config(3, 3, 1), 3).await;
         let end = Instant::now() + Duration::from_secs(60);
@@ -120,7 +120,7 @@ fn a_link_that_breaks_under_calls_makes_nobody_dead() {
 }
 
 #[test]
-fn a_cut_is_told_from_a_death() {
+fn the_failure_detector_distinguishes_a_broken_link_from_a_dead_node() {
     simulate(async {
         let world = started(config(5, 3, 4), 1).await;
         [(0, 1), (1, 0)]
@@ -155,7 +155,7 @@ fn a_cut_is_told_from_a_death() {
 }
 
 #[test]
-fn a_removed_member_is_told_and_never_admitted_again() {
+fn a_removed_member_is_notified_and_never_readmitted() {
     simulate(async {
         let world = started(config(4, 3, 4), 1).await;
         let gone = world.id(3);
@@ -197,7 +197,7 @@ fn a_removed_member_is_told_and_never_admitted_again() {
             Response::Refused(PeerRefusal::Removed)
         ));
         assert!(matches!(claims(world.id(1)).await, Response::Terms(_)));
-        // It starts again on its own disk, and has heard of nothing.
+        // The removed node restarts from its old disk, unaware of its removal.
         let mut member = node(&world, 0).membership().members[&gone].clone();
         (member.incarnation, member.state, member.decision) = (1_000, MemberState::Up, 0);
         for joining in [false, true] {
@@ -227,7 +227,7 @@ fn a_removed_member_is_told_and_never_admitted_again() {
 }
 
 #[test]
-fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
+fn a_new_node_learned_by_gossip_during_its_handshake_is_admitted() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         let here = node(&world, 0);
@@ -247,7 +247,7 @@ fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
 }
 
 #[test]
-fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
+fn a_node_name_can_be_reused_only_if_no_member_reaches_its_holder() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         sleep(Duration::from_secs(5)).await;
@@ -303,7 +303,7 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
 }
 
 #[test]
-fn a_node_outdoes_its_own_past_and_gives_way_to_another_in_its_place() {
+fn a_node_supersedes_its_old_incarnation_and_yields_to_a_newer_duplicate() {
     simulate(async {
         let world = started(config(2, 2, 4), 1).await;
         let (own, other) = (node(&world, 1), node(&world, 0));
@@ -327,10 +327,10 @@ fn a_node_outdoes_its_own_past_and_gives_way_to_another_in_its_place() {
     });
 }
 
-/// Every node pings every other, so what one knows all know after one round, and the price is in proportion to their number.
-/// `REDYNAMO_MEMBERS=200` has so many; that takes minutes.
+/// Every node pings every other, so a change spreads in one round, and traffic per node is linear in the cluster size.
+/// `REDYNAMO_MEMBERS=200` sets the size; that run takes minutes.
 #[test]
-fn news_of_members_reaches_all_of_many_nodes_within_seconds() {
+fn news_of_a_membership_change_reaches_a_large_cluster_within_seconds() {
     let nodes = number("REDYNAMO_MEMBERS").unwrap_or(30) as usize;
     simulate(async {
         let world = started(config(nodes, 3, 256), 1).await;

@@ -1,4 +1,4 @@
-//! What became of a command reaches the node that forwarded it, and is not read from its reply.
+//! The outcome of a forwarded command is sent explicitly, not inferred from the text of its reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use tokio::time::sleep;
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
-/// A write may be sent again when its coordinator is silent, and the script's error claims that it is.
+/// The script's error imitates a coordinator timeout, which must not cause the write to be resent.
 #[test]
-fn a_scripts_own_error_is_not_taken_for_a_silent_coordinator() {
+fn a_script_error_is_not_mistaken_for_a_coordinator_timeout() {
     const OWN: &str = "UNKNOWN it may or may not have been done: the coordinator did not answer";
     simulate(async {
         let world = started(config(3, 3, 8), 1).await;
@@ -65,7 +65,7 @@ fn sort_fails_when_a_weight_cannot_be_read_and_skips_one_of_another_type() {
 }
 
 #[test]
-fn only_a_peer_that_announces_outcomes_is_sent_one() {
+fn typed_outcomes_are_sent_only_to_peers_that_support_them() {
     simulate(async {
         let world = started(config(3, 3, 8), 1).await;
         let node = world.node(0).unwrap().0;

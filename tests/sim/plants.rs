@@ -1,8 +1,9 @@
-//! Planted bugs: each is shown by a scenario, or by a search with a bound. [`proof`] says which.
+//! The simulator must detect every planted bug, by a scripted scenario or by a bounded search of seeds. [`proof`] assigns the
+//! method.
 //!
-//! `REDYNAMO_BUG=Name,Other` limits these tests to those bugs. `REDYNAMO_COUNT=n` measures their margins: a scenario then runs
-//! under n seeds, and a search counts how many of n seeds show the bug:
-//! `REDYNAMO_COUNT=100 cargo test --release --test sim plants:: -- --nocapture`.
+//! `REDYNAMO_BUG=Name,Other` limits these tests to the named bugs. `REDYNAMO_COUNT=n` measures detection rates: each scenario
+//! runs with n seeds, and each search counts how many of n seeds expose the bug: `REDYNAMO_COUNT=100 cargo test --release --test
+//! sim plants:: -- --nocapture`.
 
 mod amnesia;
 mod deposal;
@@ -18,13 +19,13 @@ use redynamo::sim::{Plant, SimConfig};
 use self::scenario::Scenario;
 use super::number;
 
-/// What shows a bug.
+/// How a planted bug is detected.
 enum Proof {
-    /// Many of the seeds that suit it do.
+    /// Many suitable random seeds expose the bug.
     Search,
-    /// A scenario does. Few seeds do too, so its search is a long test.
+    /// A scenario exposes the bug. Few random seeds do, so the search runs only with the long tests.
     ScenarioAndLongSearch(Scenario),
-    /// Only a scenario does: random faults hardly ever line up as the bug needs them.
+    /// Only a scenario exposes the bug: random faults almost never trigger it.
     Scenario(Scenario),
 }
 
@@ -139,7 +140,7 @@ fn search_suited(plant: Plant) -> Result<String, String> {
 }
 
 #[test]
-fn scenarios_break_a_promise_only_with_their_planted_bug() {
+fn scenarios_fail_with_their_injected_bug_and_pass_without_it() {
     let seeds = number("REDYNAMO_COUNT").unwrap_or(2);
     check_all(|plant| match proof(plant) {
         Proof::Scenario(run) | Proof::ScenarioAndLongSearch(run) => {
@@ -150,7 +151,7 @@ fn scenarios_break_a_promise_only_with_their_planted_bug() {
 }
 
 #[test]
-fn seeds_show_every_planted_bug_that_has_no_scenario() {
+fn random_seeds_show_every_injected_bug_that_has_no_scripted_scenario() {
     check_all(|plant| matches!(proof(plant), Proof::Search).then(|| search_suited(plant)));
 }
 
@@ -159,17 +160,17 @@ mod long {
 
     #[test]
     #[ignore = "long: hundreds of seeds"]
-    fn seeds_also_show_planted_bugs_that_have_a_scenario() {
+    fn random_seeds_also_detect_injected_bugs_that_have_a_scripted_scenario() {
         check_all(|plant| {
             let is_rare = matches!(proof(plant), Proof::ScenarioAndLongSearch(_));
             is_rare.then(|| search_suited(plant))
         });
     }
 
-    /// The seeds of an ordinary run, large and slow clusters among them.
+    /// Uses the seeds of an ordinary run, which include large and slow clusters.
     #[test]
     #[ignore = "long: hundreds of seeds"]
-    fn the_first_thousand_seeds_show_every_planted_bug_that_has_no_scenario() {
+    fn the_first_thousand_seeds_show_every_injected_bug_without_a_scenario() {
         check_all(|plant| {
             let seeds = search::ordinary(plant);
             matches!(proof(plant), Proof::Search).then(|| search::find(plant, seeds))

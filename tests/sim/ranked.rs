@@ -36,7 +36,7 @@ impl Cluster {
         Cluster::in_world(started_deaf(config, seed).await).await
     }
 
-    /// Unlike those of [`Cluster::of`], its writes are not unfenced.
+    /// Starts a cluster whose writes commit by consensus, unlike the unfenced writes of [`Cluster::of`].
     pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
         let cluster = Cluster::in_world(started(config, seed).await).await;
         assert!(cluster.node(0).coordinator.view.load().has_steps());
@@ -67,7 +67,7 @@ impl Cluster {
         self.world.node(self.order[place]).unwrap().0
     }
 
-    /// Sends a command to the node at a place.
+    /// Sends a command to the node at position `place` of the preference list.
     pub async fn ask(&self, place: usize, quorum: Quorum, words: &str) -> Reply {
         let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
         let asking = Asking {
@@ -80,8 +80,7 @@ impl Cluster {
             .reply
     }
 
-    /// Repeats a command until it is done: errors that say that nothing was done are the client's
-    /// to try again, and a removal may be tried again in any case.
+    /// Retries a command until it succeeds. Panics on UNKNOWN, except for DEL, which is safe to repeat.
     pub async fn insist(&self, place: usize, quorum: Quorum, words: &str) -> Reply {
         for _ in 0..200 {
             let reply = self.ask(place, quorum, words).await;
@@ -113,7 +112,7 @@ impl Cluster {
         self.world.start(self.order[place]);
     }
 
-    /// Until `by` takes `coordinator` for the coordinator.
+    /// Waits until node `by` considers node `coordinator` the coordinator.
     pub async fn follows(&self, by: usize, coordinator: usize) {
         let id = self.world.id(self.order[coordinator]);
         for _ in 0..2_000 {
@@ -139,7 +138,7 @@ impl Cluster {
         assert_eq!(check::converged(&self.world), Ok(()));
     }
 
-    /// How many values a key has, everywhere.
+    /// Returns the number of concurrent versions of a key on the first owner.
     pub fn siblings(&self, key: &str) -> usize {
         let region = Region {
             db: Db(0),

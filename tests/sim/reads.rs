@@ -1,4 +1,4 @@
-//! Reads of replicas that know different things.
+//! Quorum reads from divergent replicas.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use super::simulate;
 
 /// The reading node has neither write; one owner has the first, and another has replaced it.
 #[test]
-fn what_one_owner_has_replaced_another_does_not_bring_back() {
+fn a_quorum_read_does_not_resurrect_an_overwritten_value() {
     for seed in 0..10 {
         simulate(async {
             let mut config = unfenced(3, 3, 1);
@@ -74,10 +74,10 @@ fn what_one_owner_has_replaced_another_does_not_bring_back() {
     }
 }
 
-/// It has told the others which version it has; its disk has not got it, and never will.
-/// Peers leave that version out of their answers, so the read must be refused.
+/// The coordinator reports its version to the peers, then its disk fails before storing it. The peers omit that version from
+/// their responses, so the read must be refused.
 #[test]
-fn a_read_does_not_miss_what_the_store_lost_while_others_were_heard() {
+fn a_quorum_read_is_correct_or_refused_if_the_local_disk_fails_meanwhile() {
     let mut refused = 0;
     for pause in 1..30 {
         simulate(async {
@@ -153,8 +153,8 @@ fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
     );
 }
 
-/// The coordinator has the writes `before`, and has missed `others`, `removed` and its `removal`. It gets `removed`, as
-/// from a hint, at some moment while it asks its peers for `command`.
+/// Asserts that `command` returns `expected` when the deleted write `removed` arrives late, as from a hint, during the quorum
+/// read. The coordinator has the writes `before`, and has missed `others`, `removed` and `removal`.
 fn answers_although_a_removed_write_arrives(
     (before, others, removed, removal): (&[&str], &[&str], &str, &str),
     quorum: Quorum,
@@ -195,7 +195,7 @@ fn answers_although_a_removed_write_arrives(
 }
 
 #[test]
-fn a_deleted_value_that_arrives_while_others_are_asked_is_not_read() {
+fn a_deleted_value_that_arrives_during_a_quorum_read_is_not_returned() {
     for quorum in [STRICT, SLOPPY] {
         let writes = (&[][..], &[][..], "SET k old", "DEL k");
         answers_although_a_removed_write_arrives(writes, quorum, "GET k", &Reply::Nil);
@@ -203,7 +203,7 @@ fn a_deleted_value_that_arrives_while_others_are_asked_is_not_read() {
 }
 
 #[test]
-fn a_deleted_value_that_arrives_while_others_are_asked_is_not_built_on() {
+fn a_write_ignores_a_deleted_value_that_arrives_during_its_quorum_read() {
     let writes = (&[][..], &[][..], "SET k old", "DEL k");
     for (command, expected) in [
         ("GETSET k new", Reply::Nil),
@@ -215,14 +215,14 @@ fn a_deleted_value_that_arrives_while_others_are_asked_is_not_built_on() {
 }
 
 #[test]
-fn a_removed_member_that_arrives_while_others_are_asked_is_not_read() {
+fn a_removed_set_member_that_arrives_during_a_quorum_read_is_not_returned() {
     let writes = (&["SADD k stays"][..], &[][..], "SADD k old", "SREM k old");
     answers_although_a_removed_write_arrives(writes, STRICT, "SISMEMBER k old", &Reply::Int(0));
 }
 
-/// The coordinator lacks an element, so it compares the collection with a peer. The old one arrives during that.
+/// The coordinator lacks an element, so it syncs the list with a peer. The already popped element arrives during that sync.
 #[test]
-fn a_popped_element_that_arrives_while_lists_are_compared_is_not_popped_again() {
+fn a_popped_element_that_arrives_during_a_list_sync_is_not_popped_again() {
     let writes = (&[][..], &["RPUSH k next"][..], "LPUSH k old", "LPOP k");
     for command in ["LPOP k", "LINDEX k 0"] {
         answers_although_a_removed_write_arrives(writes, STRICT, command, &bulk("next"));

@@ -1,4 +1,4 @@
-//! Members that are gone for good can be removed, and lose their places, whatever state the others are in.
+//! Permanently failed members can be removed from the layout, regardless of the state of the other nodes.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -22,7 +22,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
     world.node(at).unwrap().0
 }
 
-/// A cluster whose owners all have their keys.
+/// Starts a cluster, writes the test keys, and waits for their replication.
 async fn filled(nodes: usize) -> Arc<World> {
     let world = started(config(nodes, 3, 16), 1).await;
     for key in 0..KEYS {
@@ -50,9 +50,9 @@ async fn go_on_alone(world: &World, left: usize) {
     }
 }
 
-/// Only a ready node takes the removed out of the layout, so it must not wait for them to become ready.
+/// Only a ready node drops removed members from the layout, so readiness must not depend on those members.
 #[test]
-fn an_owner_that_starts_again_does_not_wait_for_co_owners_that_were_all_removed() {
+fn a_restarted_owner_does_not_wait_for_removed_owners() {
     for left in [2, 1] {
         simulate(async {
             let world = filled(left + 2).await;
@@ -98,10 +98,10 @@ fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
     });
 }
 
-/// It can never hold what it was to own, and has nobody to wait for. A loop that spins stops simulated time, so that is
-/// watched from another thread.
+/// The removed node can neither finish its transfer nor wait for a source. A busy loop would stop simulated time, so another
+/// thread enforces the timeout.
 #[test]
-fn a_removed_node_that_was_to_pull_from_nobody_does_not_spin() {
+fn a_removed_node_with_no_transfer_source_does_not_busy_loop() {
     let scenario = async {
         let world = started(config(2, 1, 1), 1).await;
         let owner = world.owners(Partition(0))[0];

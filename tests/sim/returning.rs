@@ -1,5 +1,4 @@
-//! A coordinator that returns to a live cluster deposes no node needlessly, and puts no write in
-//! doubt.
+//! A coordinator that rejoins a running cluster deposes no node needlessly, and causes no unknown outcomes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use super::simulate;
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// The latest terms that node 0 knows of the partitions that it or node 1 coordinates when all are there.
+/// Returns node 0's latest terms for the partitions that node 0 or node 1 normally coordinates.
 fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
     let node = world.node(0).unwrap().0;
     let view = node.coordinator.view.load_full();
@@ -28,10 +27,10 @@ fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
         .collect()
 }
 
-/// A node that sees no peer yet takes itself for every partition's coordinator. It claims nothing until each member has
-/// answered or failed to.
+/// A node that sees no peer yet considers itself the coordinator of every partition. It must claim no term until it has tried to
+/// contact each member.
 #[test]
-fn who_starts_again_deposes_nobody_before_it_has_seen_them() {
+fn a_restarting_node_does_not_depose_the_coordinators_of_other_partitions() {
     for seed in 0..20 {
         simulate(async {
             let world = started(config(3, 3, 16), seed).await;
@@ -50,7 +49,7 @@ fn who_starts_again_deposes_nobody_before_it_has_seen_them() {
 }
 
 #[test]
-fn no_write_is_doubted_because_its_coordinator_returns() {
+fn no_write_needs_conflict_resolution_when_its_coordinator_rejoins() {
     for seed in 0..20 {
         simulate(async {
             let world = started(config(3, 3, 4), seed).await;
@@ -58,7 +57,7 @@ fn no_write_is_doubted_because_its_coordinator_returns() {
             world.crash(2, Crash::Kill);
             sleep(Duration::from_secs(5)).await;
             world.start(2);
-            // A client writes at any moment until it coordinates again, and a while longer.
+            // Write continuously until well after the restarted node has resumed coordinating.
             let writing = keys.iter().enumerate().map(|(at, key)| {
                 let world = world.clone();
                 async move {

@@ -1,4 +1,4 @@
-//! Bugs that seeds found, each as a scenario of its own.
+//! Regression scenarios for bugs found by random simulation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use super::simulate;
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// A cluster in which nothing goes wrong by itself: N as given, R and W majorities.
+/// Returns a fault-free configuration with N = `replicas` and majority quorums.
 pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let majority = replicas.min(nodes as u8) / 2 + 1;
     SimConfig {
@@ -66,7 +66,7 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     }
 }
 
-/// Like [`config`], for nodes that take no steps.
+/// Like [`config`], but writes are unfenced: they bypass the consensus protocol.
 pub fn unfenced(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     SimConfig {
         unfenced: true,
@@ -78,8 +78,8 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, None).await
 }
 
-/// Starts a cluster whose nodes do not hear which peers the others reach. There may then be two
-/// coordinators for as long as a link is broken; normally that lasts only a moment.
+/// Starts a cluster whose nodes ignore their peers' reachability reports. Two coordinators can then coexist for as long as a link
+/// is broken, instead of only briefly.
 pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
@@ -118,7 +118,7 @@ pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> 
         .filter(move |key| view.coordinator(partitions.of_key(key.as_bytes())) == Some(id))
 }
 
-/// What becomes of a command, step by step.
+/// Runs a command, and returns the messages of its trace.
 pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
     let coordinator = world.node(at).unwrap().0.coordinator.clone();
     let args: Arguments = words
@@ -137,7 +137,7 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 }
 
 #[test]
-fn a_write_of_which_a_part_was_done_is_not_said_to_be_not_done() {
+fn a_partially_applied_mset_returns_unknown() {
     simulate(async {
         let world = started(unfenced(2, 1, 8), 1).await;
         let mine = keys_of(&world, 0).next().unwrap();
@@ -156,7 +156,7 @@ fn a_write_of_which_a_part_was_done_is_not_said_to_be_not_done() {
 }
 
 #[test]
-fn a_flush_that_one_node_did_not_hear_of_is_not_said_to_be_not_done() {
+fn a_flush_that_misses_one_node_returns_unknown() {
     simulate(async {
         let world = started(config(2, 1, 8), 2).await;
         let mine = keys_of(&world, 0).next().unwrap();
@@ -169,10 +169,9 @@ fn a_flush_that_one_node_did_not_hear_of_is_not_said_to_be_not_done() {
     });
 }
 
-/// A row must occur once in a repair: a second copy would remove what the first brought, and syncs would spread the
-/// loss.
+/// A read repair must contain each row once: a duplicate would delete the repaired version, and syncs would spread the loss.
 #[test]
-fn a_key_that_a_command_names_twice_survives_the_repair_of_who_missed_a_write() {
+fn a_key_repeated_in_mget_survives_read_repair() {
     simulate(async {
         let mut config = config(3, 3, 8);
         (config.options.read_quorum, config.options.sync_interval) =
@@ -203,7 +202,7 @@ fn a_key_that_a_command_names_twice_survives_the_repair_of_who_missed_a_write() 
 }
 
 #[test]
-fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
+fn a_trace_lists_unresponsive_and_repaired_replicas() {
     simulate(async {
         let mut config = config(3, 3, 8);
         (config.options.read_quorum, config.options.sync_interval) =
@@ -239,7 +238,7 @@ fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
 }
 
 #[test]
-fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
+fn a_rename_that_cannot_delete_its_source_returns_unknown() {
     simulate(async {
         let world = started(unfenced(2, 1, 8), 3).await;
         let target = keys_of(&world, 0).next().unwrap();
@@ -275,7 +274,7 @@ fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
 
 /// A deadline hides only versions stamped at or before it, so a version must never be stamped after its own deadline.
 #[test]
-fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
+fn a_key_expires_even_if_written_after_the_clock_moved_backwards() {
     simulate(async {
         let world = started(config(1, 1, 1), 4).await;
         world.set_clock(0, 5_000);
@@ -283,7 +282,7 @@ fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
             send(&world, 0, &format!("SET {key} 1 PX 60000")).await;
         }
         world.set_clock(0, 0);
-        // A value, one that keeps its deadline, a counter on a base, and one without.
+        // Cover a plain value, an append that keeps its TTL, and counters with and without an initial SET.
         for words in [
             "SET v 1 PX 100",
             "SET k 1 PX 100",
@@ -309,14 +308,14 @@ fn what_ends_is_hidden_although_its_stamp_ran_ahead_of_the_clock() {
 
 /// Readers and the reaper must agree that a deadline passes at the end of its millisecond, as in Redis.
 #[test]
-fn whatever_ends_is_reaped_also_what_ends_in_the_millisecond_of_a_look() {
+fn a_key_that_expires_in_the_millisecond_of_an_expiry_check_is_deleted() {
     simulate(async {
         let world = started(config(1, 1, 256), 5).await;
         let keys = keys_of(&world, 0).scan([false; 256], |taken, key| {
             let partition = world.config.partitions.of_key(key.as_bytes());
             Some((!std::mem::replace(&mut taken[usize::from(partition.0)], true)).then_some(key))
         });
-        // One in each region, so that one look at each meets a deadline in its very millisecond.
+        // Put one key in each region, with staggered TTLs, so that some expiry check runs in the exact millisecond of a deadline.
         for (at, key) in keys.flatten().take(256).enumerate() {
             send(&world, 0, &format!("SET {key} 1 PX {}", 2_000 - at)).await;
         }
@@ -335,9 +334,9 @@ fn whatever_ends_is_reaped_also_what_ends_in_the_millisecond_of_a_look() {
     });
 }
 
-/// Otherwise GETDEL takes less than the counter holds, and the rest comes back doubled.
+/// Without the lost increments, GETDEL would return too small a value, and the remainder would reappear doubled.
 #[test]
-fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_of_them() {
+fn a_coordinator_that_lost_increments_acknowledges_no_write_until_it_recovers() {
     for seed in 0..10 {
         simulate(async {
             let (world, at) = forgetful(seed).await;
@@ -369,7 +368,7 @@ fn a_coordinator_that_forgot_increments_acknowledges_nothing_until_it_has_heard_
 
 /// FLUSHDB, DBSIZE, KEYS and SCAN name no rows to fetch, so the coordinator must first pull from N − W other owners.
 #[test]
-fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_clears() {
+fn scans_and_flushes_right_after_failover_cover_all_acknowledged_keys() {
     for (seed, words, expected) in [
         (0, "FLUSHDB", Reply::ok()),
         (1, "DBSIZE", Reply::Int(1)),
@@ -405,8 +404,8 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
     }
 }
 
-/// Three nodes of which the first coordinated and died; the second has taken over this moment, and only the third has heard
-/// of what the first acknowledged.
+/// Returns a three-node cluster and its second node, which has just replaced the dead coordinator. Only the third node has the
+/// last acknowledged write.
 async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
     let world = started(config(3, 3, 1), seed).await;
     let owners = world
@@ -440,8 +439,8 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
     (world, second)
 }
 
-/// Counts to 12 at a coordinator whose disk loses the last of that, which another node has; and lets it go on, with only a
-/// third node that never heard of those either.
+/// Increments a counter to 12, then cuts the coordinator's power so that it loses the latest increments. After restarting, it
+/// reaches only the peer that also lacks them.
 async fn forgetful(seed: u64) -> (Arc<World>, usize) {
     let world = started(config(3, 3, 1), seed).await;
     let view = world.node(0).unwrap().0.coordinator.view.load_full();

@@ -1,9 +1,9 @@
-//! Where quorums are strict in effect, all steps together are strictly serializable. See `tests/common/list_append`
-//! and `tests/common/single_keys`.
+//! Commands, transactions and scripts are strictly serializable wherever quorums consist of owners only. See
+//! `tests/common/list_append` and `tests/common/single_keys`.
 //!
-//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` runs one, and prints what it drew and each step;
-//! `REDYNAMO_LOG=1` adds all that the nodes did, and `REDYNAMO_SHRINK=1` first leaves out the faults that it does not need to
-//! fail. Every fifth seed has no faults.
+//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` replays one, and prints its configuration and
+//! history. `REDYNAMO_LOG=1` adds the nodes' logs, and `REDYNAMO_SHRINK=1` first removes the faults that the failure does not
+//! need. Every fifth seed has no faults.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -47,49 +47,49 @@ use super::{log_if_asked, number, simulate};
 const SEEDS: u64 = 20;
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long nodes may take to heal once everything is calm.
+/// How long nodes may take to recover after the faults end.
 const HEALING: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     OneNode,
-    /// With sloppy databases, for which there is no stand-in.
+    /// Three nodes with sloppy quorums, which are effectively strict because every node is an owner.
     ThreeNodes,
     /// Four to seven nodes with strict databases.
     Strict,
-    /// Three nodes that take no steps, and so do not keep the promise.
+    /// Three nodes whose writes bypass consensus, and so are not serializable.
     Unfenced,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Keys {
     Anywhere,
-    /// In one database, with one hash tag.
+    /// All keys share one database and one hash tag.
     OneSlot,
 }
 
 #[test]
-fn any_keys_on_one_node() {
+fn any_keys_on_one_node_are_strictly_serializable() {
     run_seeds(Shape::OneNode, Keys::Anywhere);
 }
 
 #[test]
-fn any_keys_on_three_nodes() {
+fn any_keys_on_three_nodes_are_strictly_serializable() {
     run_seeds(Shape::ThreeNodes, Keys::Anywhere);
 }
 
 #[test]
-fn any_keys_in_strict_databases() {
+fn any_keys_with_strict_quorums_are_strictly_serializable() {
     run_seeds(Shape::Strict, Keys::Anywhere);
 }
 
 #[test]
-fn one_slot_on_three_nodes() {
+fn keys_of_one_slot_on_three_nodes_are_strictly_serializable() {
     run_seeds(Shape::ThreeNodes, Keys::OneSlot);
 }
 
 #[test]
-fn one_slot_in_a_strict_database() {
+fn keys_of_one_slot_with_strict_quorums_are_strictly_serializable() {
     run_seeds(Shape::Strict, Keys::OneSlot);
 }
 
@@ -137,12 +137,12 @@ fn run_seeds(shape: Shape, keys: Keys) {
     let (tally, failed, busy) = (tally.into_inner(), failed.into_inner(), busy.into_inner());
     println!("seeds {seeds:?} in {busy:.1?} of CPU; (done, sent) under faults: {tally:?}");
     assert!(failed.is_empty(), "seeds {failed:?}");
-    // The faults of a few seeds may leave no quorum for all of their time, so only the sum is judged.
+    // A few seeds may never have a quorum, so require progress only in total over all seeds.
     let with_faults = seeds.filter(|seed| !is_calm(*seed)).count();
     assert_eq!(too_few(&tally, 3 * with_faults.saturating_sub(4)), None);
 }
 
-/// All that decides a run.
+/// The parameters that determine a simulation run.
 struct Case {
     shape: Shape,
     keys: Keys,
@@ -188,7 +188,7 @@ impl Case {
         }
     }
 
-    /// The settings and faults of the other seeds, on a cluster for which exactness is promised.
+    /// Generates random settings and faults, restricted to clusters that guarantee serializability.
     fn draw(&self, rng: &mut Rng) -> SimConfig {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
@@ -209,7 +209,7 @@ impl Case {
         (config.options.read_quorum, config.options.write_quorum) = (read, write);
         let partitions = match self.keys {
             Keys::Anywhere => [2, 4, 4, 8][rng.below(4) as usize],
-            // So that every ambush hits the keys.
+            // Use one partition, so that every targeted fault affects the test keys.
             Keys::OneSlot => 1,
         };
         config.partitions = Partitions::new(partitions).unwrap();
@@ -232,13 +232,13 @@ impl Case {
         if is_calm(self.seed) {
             (config.faults, config.drift) = (Faults::default(), 0);
             config.options.peer_timeout = NodeOptions::default().peer_timeout;
-            // Without faults only contention finds anything.
+            // Without faults only contention can expose a bug, so shorten the think time.
             (config.think, config.chaos) = (config.think / 8, config.chaos / 8);
         }
         config
     }
 
-    /// Returns the violations and the faults, and adds the steps under faults to `tally`.
+    /// Runs the simulation and returns its violations and faults. Adds the operations of the fault phase to `tally`.
     fn run(&self, tally: &Mutex<Tally>) -> (Vec<String>, Vec<FaultName>) {
         let _running = watchdog(self.seed);
         simulate(async {
@@ -264,7 +264,7 @@ impl Case {
         let mut rng = Rng::new(self.seed);
         let config = self.draw(&mut rng);
         let keyspace = Keyspace {
-            // Other names give each seed another spread over the partitions.
+            // Key names include the seed, so that each seed spreads them differently over the partitions.
             prefixes: match self.keys {
                 Keys::Anywhere => vec![format!("{}:", self.seed); 2],
                 Keys::OneSlot => vec![format!("{{{}}}", self.seed)],
@@ -297,7 +297,7 @@ struct Run {
 }
 
 impl Run {
-    /// Steps under faults, steps after them, and the final reads.
+    /// Runs the workload during and after the faults, then reads all keys.
     async fn go(
         &self,
         is_calm: bool,
@@ -318,18 +318,18 @@ impl Run {
             world.calm();
             world.rests(HEALING).await?;
             self.ready().await?;
-            // As in the other seeds: terms, leases and judgements of clocks outlast the faults for a moment.
+            // Terms, leases and clock skew estimates need a moment to recover after the faults.
             sleep(Duration::from_secs(2) + 4 * world.config.options.max_skew).await;
             (workload.moment(), "after all was healed")
         };
         self.contend(world.config.think).await;
-        // Without contention even a watched step must succeed.
+        // Without contention every operation must succeed, even a transaction with WATCH.
         for (kind, at) in KINDS.into_iter().zip(world.members().into_iter().cycle()) {
             workload.step(kind, &mut self.connect(at)?).await;
         }
         let connections = world.members().into_iter().map(|at| self.connect(at));
         let mut connections = connections.collect::<Result<Vec<_>, _>>()?;
-        // Before and after anti-entropy, which must not bring anything back.
+        // Read before and after anti-entropy, which must not resurrect data.
         workload.read_all(&mut connections).await;
         violations.extend(self.converge().await.err());
         connections.rotate_left(1);
@@ -369,7 +369,7 @@ impl Run {
                 sleep(Duration::from_millis(1 + think)).await;
             }
         };
-        // These send at the same moments, so that few commands make much contention.
+        // The single-key clients send simultaneously, to get high contention from few commands.
         let single_client = |number: usize| async move {
             let mut ticks = interval(world.config.think * 3 / 2);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -390,7 +390,7 @@ impl Run {
     fn connect(&self, at: usize) -> Result<SimConnection, String> {
         let world = &self.world;
         if !self.has_leases {
-            // A node that has restarted has them on again.
+            // Disable leases on every connect, since a restart enables them again.
             for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
                 node.coordinator.leases().set_on(false);
             }
@@ -407,7 +407,7 @@ impl Run {
     }
 }
 
-/// A connection to one life of a node.
+/// A client connection to one incarnation of a simulated node.
 struct SimConnection {
     at: usize,
     node: Arc<Node>,
@@ -429,7 +429,7 @@ impl Connection for SimConnection {
             let finished = serve(&coordinator, keys, &mut watched, request).await;
             let was_error = finished.reply.is_error();
             let Finished { outcome, reply, .. } = finished.gathered().await;
-            // A server closes the connection if a long reply breaks off.
+            // A real server closes the connection if a streamed reply fails midway.
             if was_error || !reply.is_error() {
                 let _ = tell.send((outcome, value_of(reply), watched));
             }
@@ -450,7 +450,7 @@ impl Connection for SimConnection {
     }
 }
 
-/// What the server does with a request.
+/// Executes a request as the real server would.
 async fn serve(
     coordinator: &Arc<Coordinator>,
     spread: Keys,
@@ -483,7 +483,7 @@ async fn serve(
             let program = Arc::new(Program::new(SCRIPT.into()).unwrap()).into();
             let place = match spread {
                 Keys::Anywhere => keys.first().cloned().unwrap_or_default(),
-                // The key of its first command.
+                // Route the script by the key of its first command.
                 Keys::OneSlot => args[3].clone(),
             };
             script::task(

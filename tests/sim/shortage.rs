@@ -1,4 +1,4 @@
-//! Seeds in which memory runs short: they meet the refusals of `maxmemory`, and keep every promise.
+//! Simulations with memory shortages: `maxmemory` refuses work, and all guarantees still hold.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use redynamo::sim::SimConfig;
 
 use super::campaign::{run_seed, tell};
 
-/// The work that has to be refused, each kind at another place.
+/// The out-of-memory refusals that must occur, each on a different code path.
 const REFUSED: [&str; 5] = [
     "OOM for a commit",
     "OOM for a read",
@@ -16,7 +16,7 @@ const REFUSED: [&str; 5] = [
     "OOM for a split read",
 ];
 
-/// How many seeds with a shortage may be needed for all of that.
+/// The maximum number of seeds to run before every kind of refusal must have occurred.
 const MOST: usize = 40;
 
 fn seeds() -> impl Iterator<Item = u64> {
@@ -27,7 +27,7 @@ fn seeds() -> impl Iterator<Item = u64> {
 }
 
 #[test]
-fn seeds_meet_refusals_for_memory_at_every_place() {
+fn simulations_trigger_every_kind_of_out_of_memory_refusal() {
     let mut left = BTreeSet::from(REFUSED);
     for seed in seeds().take(MOST) {
         let report = run_seed(seed, None);
@@ -44,7 +44,7 @@ fn seeds_meet_refusals_for_memory_at_every_place() {
 }
 
 #[test]
-fn a_shortage_is_the_same_in_any_thread_and_beside_others() {
+fn simulated_memory_shortages_are_deterministic_across_threads() {
     let seed = seeds().next().unwrap();
     let run = || {
         let report = run_seed(seed, None);

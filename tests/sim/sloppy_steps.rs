@@ -1,4 +1,4 @@
-//! In sloppy databases of larger clusters, each transaction ends up whole or absent under seeded faults, and counts once.
+//! With sloppy quorums and more than N nodes, each transaction is applied atomically and at most once under random faults.
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds.
 
@@ -161,7 +161,7 @@ async fn run(world: &Arc<World>) -> Result<usize, String> {
 }
 
 #[test]
-fn transactions_are_whole_or_absent() {
+fn sloppy_quorum_transactions_are_atomic_under_random_faults() {
     log_if_asked();
     let (first, count) = (
         number("REDYNAMO_FIRST").unwrap_or(0),

@@ -1,4 +1,4 @@
-//! Replicas that are slow but not gone.
+//! Replicas that are slow but still considered live.
 
 use redynamo::resp::Reply;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
             );
         }
         let timeout = cluster.world.config.options.peer_timeout;
-        // Whichever of them is asked first, in one of the rounds it is the slow one.
+        // Pause each peer in turn, so that in one round the slow peer is the one queried first.
         for slow in [1, 2] {
             cluster.world.set_paused(cluster.order[slow], true);
             let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Streams on both sides of a cut.
+//! Redis streams written on both sides of a network partition.
 
 use std::time::Duration;
 
@@ -31,9 +31,9 @@ fn cut(world: &World, how: Option<Cut>) {
     world.set_cut(1, 0, how);
 }
 
-/// The readers are on one side, and the other adds entries whose ids lie before what they have had by then.
+/// Consumers read on one side of a network partition, while the other side adds entries with ids below the last delivered id.
 #[test]
-fn a_group_misses_nothing_that_the_other_side_of_a_cut_has_added() {
+fn a_consumer_group_receives_entries_added_across_a_network_partition() {
     simulate(async {
         let mut config = config(2, 2, 1);
         (config.options.read_quorum, config.options.write_quorum) = (1, 1);
@@ -70,9 +70,10 @@ fn a_group_misses_nothing_that_the_other_side_of_a_cut_has_added() {
     });
 }
 
-/// One that lacks an entry joins what two sides know of a stream. What it has is not all that there is.
+/// A node merges stream state from both sides of a network partition while it still lacks an entry. It must not assume that its
+/// own entries are complete.
 #[test]
-fn an_entry_that_was_missing_when_two_sides_met_is_there_when_it_arrives() {
+fn a_stream_entry_that_arrives_after_a_merge_becomes_visible() {
     simulate(async {
         let mut config = config(3, 3, 1);
         (

@@ -1,4 +1,4 @@
-//! A grant outlasts the disk of its granter, and its granter's place among the owners: see rule 7 (terms).
+//! A granted term stays binding after the granting owner loses its disk or is replaced: see rule 7 (terms).
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ async fn first_write(cluster: &Cluster) -> Version {
     cell.versions()[0].clone()
 }
 
-/// The second owner takes itself for the coordinator, and only the third hears its claim.
+/// Makes the second owner claim a term that only the third owner learns of.
 fn claim_unnoticed(cluster: &Cluster) -> Term {
     let term = Term {
         number: latest(cluster, 0).number + 1,
@@ -78,7 +78,7 @@ fn unacknowledged(like: Version) -> Delta {
     Delta::of_row(REGION, RowKey::head(REGION.db, b"k"), change)
 }
 
-/// The second owner, cut off, writes under its term: nobody else gets that value, and no client is told that it is there.
+/// Writes a value on the isolated second owner under `term`, without replicating or acknowledging it.
 fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
     let delta = unacknowledged(like);
     cluster.node(1).replica().apply(&delta, 0, false).unwrap();
@@ -104,7 +104,7 @@ fn drain_third(cluster: &Cluster, by: usize) {
     cluster.node(by).layout.stage_edit(&drained, true).unwrap();
 }
 
-/// The value under the later term must not oust one that is acknowledged while its writer is cut off.
+/// Asserts that an isolated node's unacknowledged write under a later term does not replace an acknowledged write.
 async fn assert_acknowledged_write_stays(cluster: &Cluster, first: Version, term: Term) {
     cut_off_second(cluster);
     write_unacknowledged(cluster, first, term);
@@ -118,7 +118,7 @@ async fn assert_acknowledged_write_stays(cluster: &Cluster, first: Version, term
 }
 
 #[test]
-fn an_owner_that_lost_its_disk_keeps_the_promise_of_its_grant() {
+fn a_wiped_owner_honours_a_term_that_it_granted_earlier() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -130,9 +130,10 @@ fn an_owner_that_lost_its_disk_keeps_the_promise_of_its_grant() {
     }
 }
 
-/// With N = 4 and W = 3 two others have all that it acknowledged, but only the claimant need know what it granted.
+/// With N = 4 and W = 3, two peers suffice to recover a wiped owner's writes, but a term that it granted may be known only to the
+/// claimant.
 #[test]
-fn an_owner_that_lost_its_disk_counts_once_w_others_have_told_their_terms() {
+fn a_wiped_owner_joins_quorums_only_after_learning_terms_from_w_peers() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::of(config(4, 4, 1), seed).await;
@@ -150,7 +151,7 @@ fn an_owner_that_lost_its_disk_counts_once_w_others_have_told_their_terms() {
 }
 
 #[test]
-fn a_new_owner_keeps_the_promise_of_the_one_that_it_replaces() {
+fn a_new_owner_honours_terms_granted_by_its_predecessor() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(4, seed).await;
@@ -163,9 +164,9 @@ fn a_new_owner_keeps_the_promise_of_the_one_that_it_replaces() {
     }
 }
 
-/// The new owners may have pulled already, and would not hear of the term otherwise.
+/// The new owners may have finished syncing, so only the claim itself informs them of the term.
 #[test]
-fn a_term_that_is_claimed_while_owners_change_is_granted_by_the_new_ones_too() {
+fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(4, seed).await;
@@ -187,9 +188,9 @@ fn a_term_that_is_claimed_while_owners_change_is_granted_by_the_new_ones_too() {
     }
 }
 
-/// To answer "under no term" would deny what the owner in whose place it stands may have known.
+/// Reporting "no term" for a synced value could contradict a term that the previous owner knew.
 #[test]
-fn an_owner_does_not_vouch_for_the_terms_of_values_that_it_has_pulled() {
+fn an_owner_reports_the_term_of_a_synced_value_as_unknown() {
     for is_wiped in [true, false] {
         simulate(async {
             let cluster = Cluster::start(4, 0).await;
@@ -215,7 +216,7 @@ fn an_owner_does_not_vouch_for_the_terms_of_values_that_it_has_pulled() {
     }
 }
 
-/// Gives every owner a value beside an acknowledged one, under no known term. Its stamp is later, so reads show it.
+/// Adds a sibling with no known term next to an acknowledged value on every owner. Its timestamp is later, so reads return it.
 async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
     assert_eq!(
         cluster.ask(0, STRICT, "SET k acknowledged").await,
@@ -233,7 +234,7 @@ async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
 }
 
 #[test]
-fn a_coordinator_that_has_forgotten_terms_removes_a_deposed_value_on_the_word_of_enough_others() {
+fn a_restarted_coordinator_discards_a_stale_term_value_reported_by_peers() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -254,7 +255,7 @@ fn a_coordinator_that_has_forgotten_terms_removes_a_deposed_value_on_the_word_of
 }
 
 #[test]
-fn a_deposed_value_is_removed_when_all_owners_remember_its_term() {
+fn a_sibling_from_a_stale_term_is_removed_if_all_owners_know_its_term() {
     simulate(async {
         let cluster = Cluster::start(3, 0).await;
         let deposed = put_beside_acknowledged(&cluster).await;

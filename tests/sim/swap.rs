@@ -1,4 +1,4 @@
-//! `SWAPDB` is one step across coordinators, whichever of them dies at whichever moment.
+//! `SWAPDB` is atomic across coordinators, even if one of them dies at any point.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::{number, simulate};
 
 const LONG: Duration = Duration::from_secs(20);
 
-/// The integers that a command answers in both databases.
+/// Runs a command in databases 0 and 1, and returns both integer replies.
 async fn in_both(world: &World, words: &str) -> [i64; 2] {
     let (args, mut found) = (Vec::from_iter(words.split(' ').map(str::as_bytes)), [0; 2]);
     for (db, found) in (0..).zip(&mut found) {
@@ -87,7 +87,7 @@ async fn swap_and_kill(seed: u64) -> bool {
 }
 
 #[test]
-fn a_swap_is_whole_or_absent_when_a_coordinator_dies() {
+fn swapdb_is_atomic_when_a_coordinator_dies() {
     let seeds = 0..number("REDYNAMO_SEEDS").unwrap_or(0).max(21);
     let outcomes: Vec<bool> = seeds.map(|seed| simulate(swap_and_kill(seed))).collect();
     assert!(outcomes.contains(&true) && outcomes.contains(&false));

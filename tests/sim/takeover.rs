@@ -44,11 +44,11 @@ fn a_lock_stays_taken_when_its_coordinator_is_killed_and_when_it_returns() {
 }
 
 #[test]
-fn a_slow_coordinator_that_was_deposed_while_it_slept_grants_no_second_lock() {
+fn a_coordinator_deposed_while_paused_does_not_grant_a_lock_twice() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
-            // It takes itself for the coordinator, and its command is on its way when it falls asleep.
+            // Hold back the coordinator's messages while it runs a write, so that it is deposed without noticing.
             let id = cluster.world.id(cluster.order[0]);
             cluster.world.net.set_paused(id, true);
             let sleeping = tokio::spawn({
@@ -123,7 +123,7 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
     });
     cluster.follows(1, 1).await;
     let taken = cluster.insist(1, STRICT, "SET lock b NX").await;
-    // What the second says arrives first.
+    // Restore the second owner's link first, so that its response arrives before the third's.
     way(0, 1, None);
     way(1, 0, None);
     sleep(Duration::from_millis(500)).await;
@@ -131,10 +131,10 @@ async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, R
     (cluster, deleting.await.unwrap(), taken)
 }
 
-/// The first attempt has taken effect; a second would remove a lock taken since. Under strict quorums the outcome is
-/// unknown.
+/// The first attempt at the deletion has taken effect, and a retry would remove a lock acquired since. With strict quorums the
+/// outcome is unknown.
 #[test]
-fn a_removal_by_a_coordinator_that_was_deposed_takes_no_lock_that_was_free_because_of_it() {
+fn a_delete_by_a_deposed_coordinator_does_not_remove_a_reacquired_lock() {
     for seed in 0..10 {
         for words in ["DEL lock", "GETDEL lock", "UNLINK lock"] {
             simulate(async {
@@ -166,7 +166,7 @@ fn a_removal_by_a_coordinator_that_was_deposed_takes_no_lock_that_was_free_becau
 }
 
 #[test]
-fn two_that_both_take_themselves_for_the_coordinator_grant_one_lock_each_time() {
+fn two_competing_coordinators_grant_each_lock_at_most_once() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -195,7 +195,7 @@ fn two_that_both_take_themselves_for_the_coordinator_grant_one_lock_each_time() 
 }
 
 #[test]
-fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_own_writes() {
+fn a_client_that_switches_coordinators_reads_its_writes_and_creates_no_siblings() {
     for seed in 0..20 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -224,7 +224,7 @@ fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_
 }
 
 #[test]
-fn increments_are_exact_and_appended_words_stand_once_with_any_coordinator() {
+fn incr_and_append_apply_exactly_once_across_coordinator_changes() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -235,7 +235,7 @@ fn increments_are_exact_and_appended_words_stand_once_with_any_coordinator() {
                     8 => cluster.kill(0),
                     16 => cluster.revive(0),
                     24 => {
-                        // A node that is still taking over behind the cut may depose a write, whose outcome is then unknown.
+                        // Wait for the takeover to finish before cutting the link; otherwise a write could end with UNKNOWN.
                         assert!(cluster.world.settled(Duration::from_secs(60)).await);
                         cluster.part(0, 1, Some(Cut::Refuse));
                     }
@@ -278,9 +278,10 @@ fn increments_are_exact_and_appended_words_stand_once_with_any_coordinator() {
     }
 }
 
-/// As one has that is to own a key again, or that missed a message: it cannot tell what it has from what nobody knows.
+/// An owner has a stale row after missing a message or regaining a partition. It cannot distinguish that row from a concurrent
+/// write.
 #[test]
-fn an_owner_whose_row_is_old_makes_no_outcome_unknown() {
+fn a_stale_replica_does_not_cause_unknown_write_outcomes() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -292,7 +293,7 @@ fn an_owner_whose_row_is_old_makes_no_outcome_unknown() {
             cluster.part(0, 2, Some(Cut::Refuse));
             assert_eq!(cluster.ask(0, one, "APPEND a 2;").await, Reply::Int(4));
             cluster.part(0, 2, None);
-            // When the third says what it has, the second word has already gone on from the first.
+            // By the time the third owner reports its stale row, the second APPEND has already built on the first.
             let told = tokio::join!(
                 cluster.ask(0, all, "APPEND a 3;"),
                 cluster.ask(0, all, "APPEND a 4;")
@@ -309,7 +310,7 @@ fn an_owner_whose_row_is_old_makes_no_outcome_unknown() {
     }
 }
 
-/// Pops a word that is the next one. A client that is told UNKNOWN looks whether it was taken.
+/// Pops the queue and expects `word`. After UNKNOWN, checks whether the element was removed before retrying.
 async fn pop(cluster: &Cluster, at: usize, word: i64) {
     loop {
         let told = cluster.ask(at, STRICT, "LPOP q").await;
@@ -326,7 +327,7 @@ async fn pop(cluster: &Cluster, at: usize, word: i64) {
 }
 
 #[test]
-fn a_queue_hands_out_each_word_once_and_in_order_with_any_coordinator() {
+fn a_list_pops_each_element_once_and_in_order_across_coordinator_changes() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -364,7 +365,7 @@ fn a_queue_hands_out_each_word_once_and_in_order_with_any_coordinator() {
 }
 
 #[test]
-fn where_no_owner_is_reachable_stand_ins_coordinate_and_nothing_of_it_is_lost() {
+fn stand_ins_coordinate_without_losing_writes_while_all_owners_are_down() {
     simulate(async {
         let cluster = Cluster::start(6, 1).await;
         assert_eq!(cluster.ask(4, SLOPPY, "SET old 1").await, Reply::ok());
@@ -408,10 +409,10 @@ fn where_no_owner_is_reachable_stand_ins_coordinate_and_nothing_of_it_is_lost() 
 }
 
 #[test]
-fn an_owner_that_does_not_answer_is_stood_in_for_at_once() {
+fn a_write_uses_a_stand_in_promptly_when_owners_do_not_respond() {
     simulate(async {
         let cluster = Cluster::start(5, 2).await;
-        // Both other owners fall silent: nobody has noticed yet.
+        // Both other owners stop responding, and the failure detector has not noticed yet.
         for owner in [1, 2] {
             cluster
                 .world
@@ -435,7 +436,7 @@ fn an_owner_that_does_not_answer_is_stood_in_for_at_once() {
 }
 
 #[test]
-fn both_sides_of_a_cut_accept_writes_and_keep_both() {
+fn both_sides_of_a_network_partition_accept_writes_and_both_values_survive() {
     simulate(async {
         let cluster = Cluster::start(5, 3).await;
         // Two owners and a stand-in on one side, one owner and a stand-in on the other.
@@ -469,7 +470,7 @@ fn both_sides_of_a_cut_accept_writes_and_keep_both() {
 }
 
 #[test]
-fn what_a_flush_hid_stays_hidden_on_an_owner_that_was_away() {
+fn flushed_keys_stay_deleted_when_an_offline_owner_returns() {
     simulate(async {
         let cluster = Cluster::start(5, 4).await;
         assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
@@ -484,9 +485,9 @@ fn what_a_flush_hid_stays_hidden_on_an_owner_that_was_away() {
     });
 }
 
-/// No version is left to conflict with, so under strict quorums the outcome must be unknown.
+/// The deletion leaves no version that could reveal a conflict, so with strict quorums the outcome must be unknown.
 #[test]
-fn a_deposed_coordinator_does_not_answer_with_what_was_replaced_and_removed_meanwhile() {
+fn a_deposed_coordinator_does_not_return_a_value_deleted_by_its_successor() {
     for seed in 0..5 {
         for words in ["GETSET k c", "SET k c GET", "SET k c XX", "APPEND k c"] {
             simulate(async {
@@ -513,10 +514,10 @@ fn a_deposed_coordinator_does_not_answer_with_what_was_replaced_and_removed_mean
     }
 }
 
-/// A strict command that changes nothing may rest on a write that only its coordinator has. W owners must have that
+/// A strict command that changes nothing may depend on a write that only its coordinator has. W owners must store that write
 /// before the reply.
 #[test]
-fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
+fn a_key_that_del_reported_absent_stays_absent_after_failover() {
     for seed in 0..10 {
         simulate(async {
             let mut config = config(3, 3, 1);
@@ -547,8 +548,7 @@ fn what_is_found_gone_and_acknowledged_as_gone_is_gone_for_all() {
 
 /// A strict FLUSHDB with nothing to clear sends no delta, so it must have its term confirmed separately.
 #[test]
-fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_what_others_took_meanwhile()
- {
+fn flushdb_on_an_empty_deposed_coordinator_returns_unknown() {
     for seed in 0..5 {
         simulate(async {
             let mut config = config(3, 3, 1);
@@ -577,10 +577,10 @@ fn a_deposed_coordinator_that_holds_nothing_does_not_say_that_it_has_cleared_wha
     }
 }
 
-/// A coordinator told one owner of an APPEND, and nobody else, and died; its client knows nothing.
-/// Withdrawing the next APPEND would lose the acknowledged value that it replaced, so both stay as siblings.
+/// A coordinator died after replicating an APPEND to one owner only. Undoing the next, conflicting APPEND would lose the
+/// acknowledged value that it replaced, so both remain as siblings.
 #[test]
-fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
+fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
     for seed in 0..5 {
         simulate(async {
             let mut config = config(3, 3, 1);
@@ -615,7 +615,7 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
             };
             cluster.node(1).replica().apply(&delta, 0, false).unwrap();
 
-            // Only the owner that has it is left to ask.
+            // Leave only the owner with the unacknowledged value reachable.
             cluster.part(0, 2, Some(Cut::Refuse));
             let told = cluster.ask(0, STRICT, "APPEND log c;").await;
             assert!(
@@ -644,7 +644,7 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
 }
 
 #[test]
-fn a_report_names_who_has_a_write_and_who_was_read_also_through_a_forward() {
+fn the_report_option_lists_the_replicas_used_even_for_forwarded_commands() {
     simulate(async {
         let cluster = Cluster::start(5, 5).await;
         let field = |reply: &Reply, name: &str| match reply {
@@ -704,7 +704,7 @@ fn a_report_names_who_has_a_write_and_who_was_read_also_through_a_forward() {
 }
 
 #[test]
-fn what_is_too_much_is_refused_before_anything_is_done() {
+fn an_overloaded_node_refuses_commands_without_side_effects() {
     simulate(async {
         let cluster = Cluster::start(3, 6).await;
         let load = cluster.node(0).coordinator.load().clone();

@@ -15,17 +15,17 @@ use super::ranked::{Cluster, STRICT, bulk};
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
-/// With W = N a claim needs no grant. Learning of the later term only from the write would mean UNKNOWN in a healthy
-/// cluster.
+/// With W = N a coordinator needs no votes for its term. If it learned of a later term only while writing, a healthy cluster
+/// would return UNKNOWN.
 #[test]
-fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_one() {
+fn a_coordinator_learns_a_later_term_from_its_peers_before_writing() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
             assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
             let node = cluster.world.id(cluster.order[2]);
             let term = |number| [(Partition(0), Term { number, node })];
-            // The third had taken itself for the coordinator, and only one of its claims was heard.
+            // The third owner has claimed terms 8 and 9, but the first has received only the claim for 8.
             cluster.node(2).replica().terms().grant(&term(9)).unwrap();
             cluster.node(0).replica().terms().grant(&term(8)).unwrap();
             assert_eq!(
@@ -38,18 +38,17 @@ fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_
     }
 }
 
-/// A returning owner may know a later term. The coordinator has it grant the terms again, or the next strict write
-/// would be UNKNOWN.
+/// A returning owner may know a later term. The coordinator must confirm its terms with that owner, or the next strict write
+/// would return UNKNOWN.
 #[test]
-fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_something_is_written()
-{
+fn a_term_claimed_in_isolation_does_not_fail_a_write_after_the_network_heals() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::of(config(2, 2, 1), seed).await;
             assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
             cluster.part(0, 1, Some(Cut::Refuse));
             cluster.follows(1, 1).await;
-            // It has claimed, and nobody else had to grant it.
+            // The isolated owner claims a term, which needs no other vote with W = N.
             let partition = Partition(0);
             let node = cluster.world.id(cluster.order[1]);
             let number = cluster.node(0).replica().terms().latest(partition).number + 1;
@@ -70,8 +69,7 @@ fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_so
     }
 }
 
-/// Two owners of which each hears nothing of the other, until `parted` says that it is enough; the second has claimed a term,
-/// and nobody else had to grant it.
+/// Disconnects two owners until `parted` returns true. Meanwhile the second claims a later term, which needs no other vote.
 async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> bool) -> Cluster {
     let cluster = Cluster::of(config(2, 2, 1), seed).await;
     assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
@@ -102,10 +100,9 @@ fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
         .counts(cluster.world.id(cluster.order[other]))
 }
 
-/// The returning owner may have coordinated briefly; hearing of its term only from a write would make that write
-/// UNKNOWN.
+/// The returning owner may have coordinated briefly. Learning its term only during a write would make that write return UNKNOWN.
 #[test]
-fn who_came_up_a_moment_ago_is_asked_for_its_terms_before_anything_strict_is_evaluated() {
+fn a_reconnected_owner_is_asked_for_its_terms_before_a_strict_write() {
     for seed in 0..10 {
         simulate(async {
             let cluster = with_a_later_term_elsewhere(seed, |cluster| !sees(cluster, 0, 1)).await;
@@ -123,7 +120,7 @@ fn who_came_up_a_moment_ago_is_asked_for_its_terms_before_anything_strict_is_eva
 }
 
 #[test]
-fn who_leaves_coordinating_to_one_that_never_missed_it_says_under_which_term_it_did() {
+fn an_interim_coordinator_reports_its_term_when_it_steps_down() {
     for seed in 0..10 {
         simulate(async {
             let cluster = with_a_later_term_elsewhere(seed, |_| true).await;
@@ -139,9 +136,10 @@ fn who_leaves_coordinating_to_one_that_never_missed_it_says_under_which_term_it_
     }
 }
 
-/// What it missed had replaced a value that it still has: if the clock of that ran ahead, it would hide the next one.
+/// The owner still has the value that the missed write replaced. With a later timestamp, that stale value would hide the next
+/// write.
 #[test]
-fn an_owner_that_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it() {
+fn an_owner_fetches_a_missed_write_before_acknowledging_a_later_one() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -184,9 +182,10 @@ fn an_owner_that_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_
     }
 }
 
-/// Back before anybody missed it, it sees the others one after the other, and takes each for the coordinator in turn.
+/// The node restarts before its failure is detected. It reconnects to its peers one by one, and considers each the coordinator in
+/// turn.
 #[test]
-fn a_node_that_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
+fn a_quick_restart_of_a_replica_does_not_fail_the_next_write() {
     for seed in 0..10 {
         simulate(async {
             let mut config = config(3, 3, 1);
@@ -214,9 +213,10 @@ fn a_node_that_was_away_for_a_moment_deposes_nobody_once_something_is_written() 
     }
 }
 
-/// While a flush pulls one partition, its node loses another and claims that again: it holds a term there, but not the rows.
+/// While a flush syncs one partition, its node loses and reclaims another. The node then holds that partition's term but lacks
+/// its latest rows.
 #[test]
-fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
+fn a_flush_syncs_a_partition_that_its_node_lost_and_reclaimed_meanwhile() {
     for strict in [StrictDatabases::All, StrictDatabases::These(Vec::new())] {
         simulate(async {
             let mut config = config(3, 3, 16);
@@ -238,7 +238,7 @@ fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
             assert_eq!(send(&world, 0, &format!("SET {key} a")).await, Reply::ok());
             sleep(Duration::from_secs(1)).await;
 
-            // The two others have had a coordinator of their own, which wrote the key again.
+            // Simulate a write of the key by another coordinator, stored only on the two other nodes.
             let first = node(0);
             let cell = first.replica().reader().cell(lost, &row).unwrap();
             let mut missed = cell.versions()[0].clone();

@@ -1,6 +1,6 @@
-//! What two replicas that differ a little cost to make equal: in proportion to the difference, not to the data.
+//! Anti-entropy traffic is proportional to the difference between replicas, not to the size of the data.
 //!
-//! `REDYNAMO_TRAFFIC_KEYS` sets how many keys there are (of which every hundredth differs).
+//! `REDYNAMO_TRAFFIC_KEYS` sets the number of keys, of which 1% differ between the replicas.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 use super::scenarios::{config, started};
 use super::{number, simulate};
 
-/// Rows that a leaf of the Merkle tree has, about: as many as with a million keys in 256 partitions.
+/// The approximate number of rows per Merkle leaf, as with a million keys in 256 partitions.
 const ROWS_PER_LEAF: u64 = 4;
 
-/// Writes keys at a node as a coordinator would, telling nobody.
+/// Writes keys on one node without replicating them.
 fn put(world: &World, at: usize, keys: impl Iterator<Item = u64>, value: &str) {
     let (node, env) = world.node(at).unwrap();
     for key in keys.map(|n| format!("key:{n}")) {
@@ -46,7 +46,7 @@ fn put(world: &World, at: usize, keys: impl Iterator<Item = u64>, value: &str) {
 }
 
 #[test]
-fn what_is_moved_is_in_proportion_to_what_differs() {
+fn sync_traffic_is_proportional_to_the_difference_between_replicas() {
     let keys = number("REDYNAMO_TRAFFIC_KEYS").unwrap_or(8_192);
     let diverged = keys / 100;
     simulate(async {
@@ -103,7 +103,7 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
     });
 }
 
-/// `REDYNAMO_GOSSIP_NODES` sets how many there are.
+/// `REDYNAMO_GOSSIP_NODES` sets the number of nodes.
 #[test]
 fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
     let nodes = number("REDYNAMO_GOSSIP_NODES").unwrap_or(12) as usize;
@@ -117,7 +117,7 @@ fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
             ..config(nodes, 3, 16)
         };
         config.options.joins_staged = true;
-        // Nothing but gossip is counted.
+        // Disable periodic syncs, so that only gossip traffic is measured.
         config.options.sync_interval = Duration::from_secs(100_000);
         let world = started(config, 1).await;
         put(&world, 0, 0..1, "settles the layout");

@@ -1,4 +1,4 @@
-//! Transactions whose coordinator is cut off, killed or deposed in the middle: whole or not at all, and counted once.
+//! Transactions apply atomically and at most once when their coordinator is cut off, killed or deposed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use tokio::time::{sleep, timeout};
 use super::scenarios::{config, send, started, started_deaf};
 use super::simulate;
 
-/// Every client does one in each round, on the keys of that round: some find them new, some as others left them.
+/// In each round every client runs one transaction on that round's keys.
 const ROUNDS: usize = 30;
 
-/// Sends one transaction that sets two keys to `text` and counts in a third; what it came to, if anything is known.
+/// Runs a transaction that sets two keys to `text` and increments a third. Returns `None` if no reply arrives.
 async fn transact(
     world: &Arc<World>,
     at: usize,
@@ -70,7 +70,7 @@ async fn execute<const N: usize>(
     timeout(Duration::from_secs(20), told).await.ok()?.ok()
 }
 
-/// Which rounds were acknowledged.
+/// Runs one transaction per round, and returns which were acknowledged.
 async fn client(world: Arc<World>, at: usize, quorum: Quorum) -> Vec<bool> {
     let mut done = Vec::new();
     for round in 0..ROUNDS {
@@ -81,7 +81,7 @@ async fn client(world: Arc<World>, at: usize, quorum: Quorum) -> Vec<bool> {
     done
 }
 
-/// Cuts and kills for a while, then none.
+/// Injects random link failures and crashes for a while.
 async fn trouble(world: &Arc<World>, seed: u64) {
     let mut rng = Rng::new(seed ^ 0x7a);
     for _ in 0..8 {
@@ -158,12 +158,12 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
 }
 
 #[test]
-fn transactions_are_whole_or_nothing_whatever_becomes_of_their_coordinators() {
+fn transactions_are_atomic_under_coordinator_failures() {
     stay_whole(Quorum::default(), StrictDatabases::These(Vec::new()), 0..10);
 }
 
 #[test]
-fn transactions_under_strict_quorums_are_whole_or_nothing_as_well() {
+fn strict_quorum_transactions_are_atomic_under_coordinator_failures() {
     stay_whole(
         Quorum {
             strict: Some(true),
@@ -175,7 +175,7 @@ fn transactions_under_strict_quorums_are_whole_or_nothing_as_well() {
 }
 
 #[test]
-fn transactions_of_strict_databases_are_whole_or_nothing_and_count_once() {
+fn transactions_in_strict_databases_apply_atomically_and_at_most_once() {
     stay_whole(Quorum::default(), StrictDatabases::All, 200..210);
 }
 
@@ -234,7 +234,7 @@ fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std
 }
 
 #[test]
-fn two_that_both_coordinate_leave_transactions_whole_and_count_them_once() {
+fn competing_coordinators_apply_transactions_atomically_and_at_most_once() {
     stay_whole_between_two(
         Quorum::default(),
         StrictDatabases::These(Vec::new()),
@@ -243,6 +243,6 @@ fn two_that_both_coordinate_leave_transactions_whole_and_count_them_once() {
 }
 
 #[test]
-fn two_that_both_coordinate_a_strict_database_leave_transactions_whole_and_count_them_once() {
+fn competing_coordinators_apply_strict_transactions_atomically_and_at_most_once() {
     stay_whole_between_two(Quorum::default(), StrictDatabases::All, 400..405);
 }

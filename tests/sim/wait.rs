@@ -30,7 +30,7 @@ fn task(db: u8, words: &str) -> Task {
     Task::new(resolve(&args).unwrap(), args, Db(db), SLOPPY)
 }
 
-/// What `WAIT` and `WAITAOF` count.
+/// Returns the replies of `WAIT` and `WAITAOF` for a connection's writes.
 async fn counts(node: &Node, writes: &ConnectionWrites) -> [Reply; 2] {
     let (local, replicas, timeout_ms) = (0, 1, 3_000);
     let ask = |call| {
@@ -59,12 +59,12 @@ fn both(count: i64) -> [Reply; 2] {
 }
 
 #[test]
-fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
+fn wait_counts_a_replica_that_missed_an_unfenced_write_only_after_catch_up() {
     miss_writes(Cluster::of);
 }
 
 #[test]
-fn a_replica_that_missed_any_step_counts_only_when_it_has_caught_up() {
+fn wait_counts_a_replica_that_missed_a_commit_only_after_catch_up() {
     miss_writes(Cluster::with_steps);
 }
 
@@ -85,7 +85,7 @@ fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
             let (node, mut writes) = (cluster.node(0), ConnectionWrites::default());
             let mut write = async |db, words: &str| {
                 let finished = if words == "FLUSHDB" {
-                    // Through another node, which learns of the clear from the coordinator's answer.
+                    // Flush through another node, which learns of the range tombstone from the coordinator's response.
                     let (other, call) = (cluster.node(1), ClusterCall::Flush(Some(Db(db))));
                     other
                         .coordinator
@@ -126,7 +126,7 @@ fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
     }
 }
 
-/// The dot of a step that was not done lies between two writes of the connection, and no replica will ever have it.
+/// Runs `WAIT` and `WAITAOF` after two writes with an aborted one between them, whose dot no replica will ever have.
 fn counts_after_an_aborted_step(is_owner_down: bool) -> [Reply; 2] {
     simulate(async {
         let world = started(config(3, 3, 8), 1).await;
@@ -169,11 +169,11 @@ fn is_prepare(request: &StepRequest) -> bool {
 }
 
 #[test]
-fn an_aborted_step_is_not_waited_for() {
+fn wait_ignores_an_aborted_write() {
     assert_eq!(counts_after_an_aborted_step(false), both(2));
 }
 
 #[test]
-fn an_aborted_step_is_not_waited_for_while_an_owner_is_down() {
+fn wait_ignores_an_aborted_write_while_an_owner_is_down() {
     assert_eq!(counts_after_an_aborted_step(true), both(1));
 }

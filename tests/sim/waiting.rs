@@ -1,4 +1,4 @@
-//! Clients that wait for an element, wherever they are and wherever it comes.
+//! Blocking list commands, with the blocked client and the pushing client on any node.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn later(world: &World, after: u64, at: usize, words: impl AsRef<str>) -> 
 }
 
 #[test]
-fn who_waits_is_served_wherever_the_push_arrives_in_the_order_in_which_they_came() {
+fn blocked_clients_on_different_nodes_are_served_in_arrival_order() {
     simulate(async {
         let world = started(config(3, 3, 16), 1).await;
         for key in ["a", "b", "c", "d", "e", "f"] {
@@ -52,7 +52,7 @@ fn who_waits_is_served_wherever_the_push_arrives_in_the_order_in_which_they_came
 }
 
 #[test]
-fn who_pushes_finds_nothing_left_of_what_somebody_waited_for() {
+fn a_blocked_client_pops_an_element_before_the_pushers_next_command() {
     simulate(async {
         let world = started(config(3, 3, 16), 2).await;
         for n in 0..12 {
@@ -70,9 +70,9 @@ fn who_pushes_finds_nothing_left_of_what_somebody_waited_for() {
     });
 }
 
-/// The pop of such a move must not wait for the end of its own turn.
+/// The push waits for the woken client, so that client's own pop must not wait in the same way.
 #[test]
-fn a_client_that_waits_to_move_across_slots_holds_up_no_push() {
+fn a_blocked_cross_slot_brpoplpush_does_not_delay_a_push() {
     simulate(async {
         let world = started(config(3, 3, 16), 2).await;
         let partition = |key: &[u8]| world.config.partitions.of_key(key);
@@ -93,9 +93,9 @@ fn a_client_that_waits_to_move_across_slots_holds_up_no_push() {
     });
 }
 
-/// Its turn is lost with the node; it takes a place at the next one.
+/// The client's position in the wait queue is lost with the coordinator, so it queues again at the next one.
 #[test]
-fn who_waits_outlives_the_coordinator() {
+fn a_blocked_client_is_served_after_coordinator_failover() {
     for (seed, pauses) in [(3, false), (4, true)] {
         simulate(async {
             let world = started(config(3, 3, 16), seed).await;
@@ -108,7 +108,7 @@ fn who_waits_outlives_the_coordinator() {
                 } else {
                     world.crash(at, Crash::Kill);
                 }
-                // The others notice.
+                // Wait for the other nodes to detect the failure.
                 sleep(Duration::from_secs(4)).await;
                 let pushed = send(&world, pushes, "RPUSH q v").await;
                 (pushed, Instant::now())
@@ -134,7 +134,7 @@ fn who_waits_outlives_the_coordinator() {
 }
 
 #[test]
-fn who_has_given_up_is_given_nothing() {
+fn a_timed_out_blocking_pop_consumes_no_element() {
     simulate(async {
         let world = started(config(3, 3, 16), 5).await;
         assert_eq!(send(&world, 0, "BLPOP q 0.3").await, Reply::NilArray);
@@ -152,7 +152,7 @@ fn who_has_given_up_is_given_nothing() {
 }
 
 #[test]
-fn moves_go_on_to_clients_that_wait_behind_them() {
+fn blmove_wakes_a_client_blocked_on_its_destination() {
     simulate(async {
         let world = started(config(3, 3, 64), 6).await;
         let (one, other, pushed) = tokio::join!(
@@ -170,7 +170,7 @@ fn moves_go_on_to_clients_that_wait_behind_them() {
 }
 
 #[test]
-fn a_pop_from_no_key_says_what_is_wrong_with_it() {
+fn lmpop_with_zero_keys_returns_a_numkeys_error() {
     simulate(async {
         let world = started(config(3, 3, 16), 7).await;
         for words in ["LMPOP 0 q LEFT", "BLMPOP 9 0 q LEFT"] {

@@ -1,4 +1,4 @@
-//! A command costs the same however many clients wait, and expiry keeps up. All times are simulated.
+//! A command's latency does not grow with the number of blocked clients, and expiry keeps up. All times are simulated.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ fn an_entry_wakes_one_consumer_of_each_group_however_many_wait() {
 }
 
 #[test]
-fn keys_and_fields_of_one_partition_are_reaped_without_pauses() {
+fn thousands_of_expired_keys_and_fields_in_one_partition_are_deleted_promptly() {
     simulate(async {
         let world = started(config(1, 1, 16), 1).await;
         let each = |before: &str| {

@@ -1,4 +1,4 @@
-//! Steps stay whole and exact under contention, on both sides of a cut, beside `FLUSHDB`, and whatever the clocks show.
+//! Multi-key commands stay atomic and isolated under contention, network partitions, concurrent `FLUSHDB` and clock skew.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub async fn cut_off_two(world: &World) {
 }
 
 #[test]
-fn steps_are_isolated_on_each_side_of_a_cut_and_merge_afterwards() {
+fn multi_key_commands_stay_isolated_during_a_network_partition_and_converge() {
     simulate(async {
         let world = &cluster(5).await;
         let keys = &Vec::from_iter((0..12).map(|n| format!("key{n}")));
@@ -110,7 +110,7 @@ fn steps_are_isolated_on_each_side_of_a_cut_and_merge_afterwards() {
 }
 
 #[test]
-fn a_long_queue_of_steps_across_coordinators_refuses_nobody() {
+fn a_long_queue_of_msets_across_coordinators_causes_no_errors() {
     simulate(async {
         let mut config = SimConfig {
             spread: false,
@@ -118,7 +118,7 @@ fn a_long_queue_of_steps_across_coordinators_refuses_nobody() {
         };
         config.options.peer_timeout = Duration::from_millis(100);
         let world = &started(config, 1).await;
-        // Node 4 coordinates none of them, and forwards.
+        // Node 4 coordinates none of these keys, so it forwards its commands.
         let keys = &five_keys(world)[..4];
         let began = tokio::time::Instant::now();
         let steps = join_all((0..200).map(|client| set_all(world, client % 5, keys, client)));
@@ -140,7 +140,7 @@ fn a_long_queue_of_steps_across_coordinators_refuses_nobody() {
     });
 }
 
-/// A draft asserts that it never issues a dot which one of its rows already has.
+/// Relies on the assertion that a write never reuses a dot that one of its rows already has.
 #[test]
 fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
     simulate(async {
@@ -150,7 +150,7 @@ fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
             format!("{{{}}}busy", keys[1]),
             Vec::from_iter(keys.iter().cloned().map(Bytes::from)),
         );
-        // Each pointer takes a round trip.
+        // Build a chain of keys that each name the next. Following each link costs the script a round trip.
         assert_eq!(
             send(
                 world,
@@ -190,7 +190,7 @@ fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
 }
 
 #[test]
-fn flushdb_is_one_step_across_coordinators() {
+fn flushdb_is_atomic_across_coordinators() {
     simulate(async {
         let world = &cluster(5).await;
         let keys = &five_keys(world);
@@ -214,9 +214,9 @@ fn flushdb_is_one_step_across_coordinators() {
     });
 }
 
-/// A node is asked so by one that does not yet know that the coordinator is ready.
+/// A peer sends such a flush request if it has not yet learned that the real coordinator is ready.
 #[test]
-fn a_node_that_is_asked_to_clear_the_regions_of_another_does_not_compete_for_them() {
+fn a_flush_request_sent_to_a_non_coordinator_succeeds() {
     simulate(async {
         let mut config = SimConfig {
             spread: false,
@@ -250,7 +250,7 @@ fn a_node_that_is_asked_to_clear_the_regions_of_another_does_not_compete_for_the
 }
 
 #[test]
-fn commands_on_whole_databases_and_large_writes_outlast_their_coordinator() {
+fn database_wide_commands_and_large_writes_survive_coordinator_failover() {
     let large = format!("APPEND large {}", "x".repeat(300_000));
     for (words, reply) in [
         ("DBSIZE", Reply::Int(1)),
@@ -281,7 +281,8 @@ fn commands_on_whole_databases_and_large_writes_outlast_their_coordinator() {
     }
 }
 
-/// How a key `@` is made, and a command that finds it expired. `#` is a key of another coordinator, if there is one.
+/// Commands that create an expiring key `@`, and a command that finds it expired. `#` is a key of another coordinator, if there
+/// is one.
 const WAYS_TO_EXPIRE: &[(&str, &str)] = &[
     ("SET @ v PX 100000", "GET @"),
     ("SET @ v PX 100000", "MGET @ #"),
@@ -317,7 +318,7 @@ fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
                     assert!(!send(&world, 0, &fill(way, words)).await.is_error());
                 }
             }
-            // Long enough for a sloppy database to know that no stand-in holds anything.
+            // Wait until the coordinator can rule out that a stand-in holds a TTL extension.
             sleep(Duration::from_secs(70)).await;
             for _ in 0..2 {
                 assert_eq!(send(&world, 0, &fill(0, "EXISTS @")).await, Reply::Int(1));
@@ -341,7 +342,7 @@ fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
 }
 
 #[test]
-fn a_coordinator_whose_disk_fails_during_a_step_holds_no_leases() {
+fn a_coordinator_whose_disk_fails_during_a_write_loses_its_read_leases() {
     for after_ms in 0..8 {
         simulate(async move {
             let world = &cluster(3).await;
@@ -396,7 +397,7 @@ fn a_node_whose_disk_has_failed_forwards_writes_under_a_new_term() {
 }
 
 #[test]
-fn steps_stay_exact_while_the_last_other_member_leaves() {
+fn commands_stay_atomic_while_a_cluster_shrinks_to_one_node() {
     for seed in 0..4 {
         simulate(async move {
             let world = &started(

@@ -30,7 +30,7 @@ async fn two_zones(asked: u8) -> Arc<World> {
     world
 }
 
-/// Writes while an owner in the second zone is away, then loses the first; answers how many keys are left.
+/// Writes while an owner in the second zone is down, then kills the first zone. Returns the number of surviving keys.
 async fn left_of_writes_in(asked: u8) -> usize {
     let world = two_zones(asked).await;
     world.crash(1, Crash::Kill);
@@ -54,7 +54,7 @@ async fn left_of_writes_in(asked: u8) -> usize {
 }
 
 #[test]
-fn a_write_in_two_zones_outlives_either_also_where_a_stand_in_has_it() {
+fn a_two_zone_write_survives_a_zone_failure_even_if_it_used_a_stand_in() {
     assert_eq!(simulate(left_of_writes_in(2)), KEYS);
     assert!(
         simulate(left_of_writes_in(1)) < KEYS,
@@ -63,7 +63,7 @@ fn a_write_in_two_zones_outlives_either_also_where_a_stand_in_has_it() {
 }
 
 #[test]
-fn where_one_zone_is_reachable_a_write_that_needs_two_is_refused_and_nothing_is_written() {
+fn a_two_zone_write_is_refused_without_effect_if_only_one_zone_is_reachable() {
     simulate(async {
         let world = two_zones(2).await;
         [1, 3].iter().for_each(|at| world.crash(*at, Crash::Kill));

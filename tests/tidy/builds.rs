@@ -1,4 +1,4 @@
-//! README's two commands share one build of the program.
+//! `cargo run` and `cargo test` share one build of the program.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -28,7 +28,7 @@ fn packages(edges: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn tests_switch_on_no_feature_in_what_the_program_is_built_from() {
+fn dev_dependencies_enable_no_extra_features_in_production_dependencies() {
     let (program, tests) = (packages("normal,build"), packages("normal,build,dev"));
     assert!(program.iter().any(|line| line.starts_with("tokio ")));
     let changed: Vec<_> = program.difference(&tests).collect();

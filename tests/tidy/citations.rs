@@ -44,12 +44,12 @@ fn citations(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn cited_rules_and_promises_exist_under_their_names() {
+fn citations_match_the_numbers_and_names_in_the_specification() {
     check(citations);
 }
 
 #[test]
-fn planted_citations_are_found() {
+fn the_lint_detects_invalid_rule_citations() {
     for (text, violations) in [
         ("// Rule 6 (amnesia) and promise 3 (no lost writes).", 0),
         ("/// By rule\n/// 2 (range\n/// tombstones).", 0),

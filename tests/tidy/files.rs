@@ -2,7 +2,7 @@
 
 use super::source::{Source, check, sources};
 
-/// Words that belong into no file.
+/// Markers of unfinished work that no file may contain.
 const BANNED: &[&str] = &[
     "todo!",
     "unimplemented!",
@@ -12,11 +12,11 @@ const BANNED: &[&str] = &[
     "FIXME",
 ];
 
-/// Lines that a file should not, and must not exceed.
+/// The soft and hard limits on a file's length, in lines.
 const LONG: usize = 600;
 const TOO_LONG: usize = 800;
 
-/// Words that belong nowhere.
+/// Reports each occurrence of a `BANNED` marker.
 fn banned_words(source: &Source) -> Vec<String> {
     if source.path.starts_with("tests/tidy/") {
         return Vec::new();
@@ -31,7 +31,7 @@ fn banned_words(source: &Source) -> Vec<String> {
     lines.flat_map(of_line).collect()
 }
 
-/// A file without a first line that says what it is for, or too long to be about one thing.
+/// Reports a file that lacks a header comment or is too long.
 fn shape(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     let first = source
@@ -55,12 +55,12 @@ fn shape(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn nothing_unfinished_is_left_lying_about() {
+fn sources_contain_no_markers_of_unfinished_work() {
     check(banned_words);
 }
 
 #[test]
-fn files_say_what_they_are_for_and_are_no_longer_than_one_can_read() {
+fn files_have_a_header_comment_and_stay_within_the_line_limit() {
     check(shape);
     for source in sources()
         .iter()
@@ -71,7 +71,7 @@ fn files_say_what_they_are_for_and_are_no_longer_than_one_can_read() {
 }
 
 #[test]
-fn what_is_planted_is_found() {
+fn the_lints_detect_deliberate_violations() {
     let found =
         |rule: fn(&Source) -> Vec<String>, path: &str, text: &str| rule(&Source::new(path, text));
 

@@ -43,7 +43,7 @@ struct Modules<'a> {
     mentions: Vec<Mention<'a>>,
 }
 
-/// All imports among the files in one room.
+/// Returns all imports among the files of one top-level module.
 pub fn imports_in<'a>(room: &str, sources: &'a [Source]) -> Vec<Import<'a>> {
     let mut modules = Modules::default();
     for source in sources {
@@ -188,7 +188,7 @@ fn child<'a>(module: &[&'a str], name: &'a str) -> Segments<'a> {
 }
 
 #[test]
-fn planted_imports_are_found() {
+fn the_import_scanner_resolves_paths_and_ignores_test_code() {
     for (text, imported) in [
         ("use super::b::B;", true),
         ("use super::b::*;", true),

@@ -1,4 +1,4 @@
-//! A type or file name means one thing, and retired words stay out of identifiers.
+//! Type and file names are unambiguous, and identifiers contain no deprecated terms.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ fn public_type(line: &str) -> Option<&str> {
     (public && is_type && !name.is_empty()).then_some(name)
 }
 
-/// Public types whose name another room declares too.
+/// Reports public type names declared in more than one top-level module.
 fn repeated_types(sources: &[Source]) -> Vec<String> {
     let mut declared = BTreeMap::new();
     let mut found = Vec::new();
@@ -86,7 +86,7 @@ fn repeated_files(sources: &[Source]) -> Vec<String> {
         .collect()
 }
 
-/// An identifier of any case in snake case.
+/// Converts an identifier to snake case.
 fn snake_case(identifier: &str) -> String {
     let mut snake = String::new();
     let mut after_lowercase = false;
@@ -100,7 +100,7 @@ fn snake_case(identifier: &str) -> String {
     snake
 }
 
-/// Retired words in identifiers. Literals keep them where users, peers or disks see them.
+/// Reports deprecated terms in identifiers. String literals are exempt, since users, peers and stored data depend on them.
 fn retired_words(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for Token { line, text: token } in source.tokens() {
@@ -119,19 +119,19 @@ fn retired_words(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn one_name_means_one_thing() {
+fn public_type_names_and_file_names_are_unambiguous() {
     let sources = sources();
     assert_none(&repeated_types(&sources));
     assert_none(&repeated_files(&sources));
 }
 
 #[test]
-fn retired_words_stay_out_of_identifiers() {
+fn identifiers_contain_no_deprecated_terms() {
     check(retired_words);
 }
 
 #[test]
-fn planted_names_are_found() {
+fn the_lint_detects_duplicate_names_and_deprecated_terms() {
     for (path, text, violations) in [
         ("src/node/a.rs", "pub enum Step {}", 1),
         ("src/env.rs", "pub(crate) type Step<T> = T;", 1),

@@ -1,11 +1,11 @@
-//! Errors and outcomes are types, and nothing decides by the text of a message.
+//! Errors and outcomes are typed, and no code branches on the text of a message.
 
 use super::source::{Source, Token, check, is_in_identifier};
 
 /// The modules whose errors are enums.
 const TYPED: &[&str] = &["replication", "node", "peer"];
 
-/// The files that turn a text from another process back into a type, each by the table that also writes it.
+/// The files allowed to parse message text from another process into a type. Each formats and parses with the same table.
 const BOUNDARIES: &[&str] = &[
     "src/base/wording.rs",
     "src/cli/error_code.rs",
@@ -18,7 +18,7 @@ const BOUNDARIES: &[&str] = &[
 /// The function that reads an outcome from a reply, and its one caller: the receiver of a reply from a node of 0.2.0.
 const FALLBACK: (&str, &str) = ("of_released", "src/replication/finished.rs");
 
-/// What the code calls a message. So it does whatever a pattern `Reply::Error(name)` binds.
+/// Variable names assumed to hold an error message, in addition to any bound by `Reply::Error(name)`.
 const MESSAGES: &[&str] = &[
     "error",
     "error_text",
@@ -42,7 +42,7 @@ const SEARCHES: &[&str] = &[
     "strip_suffix",
 ];
 
-/// The tokens of the code that ships. The simulator's clients read replies as real ones do.
+/// Returns the tokens of production code. The simulator is exempt, since its clients parse replies as real clients do.
 fn product(source: &Source) -> Vec<Token<'_>> {
     if source.is_test() || source.room() == Some("sim") || source.path.ends_with("/fuzz.rs") {
         return Vec::new();
@@ -53,7 +53,7 @@ fn product(source: &Source) -> Vec<Token<'_>> {
     tokens
 }
 
-/// `Result`s whose error is a text.
+/// Reports `Result` types whose error is a string.
 fn text_errors(source: &Source) -> Vec<String> {
     if !source.room().is_some_and(|room| TYPED.contains(&room)) {
         return Vec::new();
@@ -90,7 +90,7 @@ fn reads(tokens: &[Token], words: &[&str]) -> bool {
         .eq(words.iter().copied())
 }
 
-/// The expression that ends with `tokens`: its names, calls and their arguments.
+/// Returns the tokens of the expression at the end of `tokens`.
 fn operand<'t, 'a>(tokens: &'t [Token<'a>]) -> &'t [Token<'a>] {
     let mut depth = 0;
     let is_before = |token: &Token| {
@@ -120,7 +120,7 @@ fn is_text(tokens: &[Token]) -> bool {
     path.any(|word| word.starts_with('"') || is_constant(word))
 }
 
-/// Searches in a message, and comparisons of one with a text.
+/// Reports code that searches an error message or compares it with a string.
 fn decisions_by_text(source: &Source) -> Vec<String> {
     if BOUNDARIES.contains(&source.path.as_str()) {
         return Vec::new();
@@ -149,7 +149,7 @@ fn decisions_by_text(source: &Source) -> Vec<String> {
         let decides = if compares {
             reads(&rest[2..], &["Reply", "::", "error"]) || is_text(&rest[2..]) && is_message()
         } else if token.text == "." {
-            // With a closure it is an iterator's method.
+            // A closure argument indicates an iterator method, not a string search.
             let searches = SEARCHES.contains(&next) && !reads(&rest[2..], &["(", "|"]);
             next == "detail_of" || searches && is_message()
         } else {
@@ -171,12 +171,12 @@ fn errors_between_nodes_are_enums() {
 }
 
 #[test]
-fn nothing_decides_by_the_text_of_a_message() {
+fn no_code_branches_on_the_text_of_an_error_message() {
     check(decisions_by_text);
 }
 
 #[test]
-fn planted_text_errors_are_found() {
+fn the_lint_detects_string_error_types() {
     for (path, text, violations) in [
         ("src/node/a.rs", "fn f() -> Result<(), String> {}", 1),
         (
@@ -206,7 +206,7 @@ fn planted_text_errors_are_found() {
 }
 
 #[test]
-fn planted_decisions_by_text_are_found() {
+fn the_lint_detects_branches_on_error_text() {
     for (text, violations) in [
         (
             "matches!(a, Reply::Error(text) if text.starts_with(B.as_bytes()))",

@@ -1,12 +1,12 @@
-//! Which room may import which, and the words that only some rooms may use.
+//! The layering of top-level modules, and the APIs that only some modules may use.
 
 use super::source::{Source, check, sources};
 
-/// The rooms of `src/` from the ground up: one imports only those before it, and itself.
+/// The top-level modules of `src/`, lowest layer first. Each may import only itself and earlier modules.
 ///
-/// `metrics` and `config` lie low because they know of nobody; `commands` lies below `replica` and `replication` because a
-/// command is a pure function over rows, however they are stored or shipped. `sim` stands beside `server` and `runtime` and
-/// instead of them: it may know of neither, see [`FORBIDDEN`].
+/// `metrics` and `config` are low because they need no higher layer. `commands` is below `replica` and `replication` because a
+/// command is a pure function over rows. `sim` replaces `server` and `runtime`, so neither side may import the other: see
+/// [`FORBIDDEN`].
 const ROOMS: &[&str] = &[
     "base",
     "memory",
@@ -34,7 +34,7 @@ const ROOMS: &[&str] = &[
     "cli",
 ];
 
-/// Imports that the order of the rooms would allow: from, of, why not.
+/// Imports that are forbidden although the layering allows them, as (importer, imported module, reason).
 const FORBIDDEN: &[(&str, &str, &str)] = &[
     (
         "server",
@@ -69,7 +69,7 @@ const FORBIDDEN: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Words that only these rooms say, outside of tests.
+/// Names that only some modules may use outside of tests, as (name, allowed modules, reason).
 const RESERVED: &[(&str, &[&str], &str)] = &[
     (
         "tokio::net",
@@ -135,7 +135,7 @@ const RESERVED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// Imports of rooms that lie above, or that are forbidden.
+/// Reports imports of higher layers, and those in `FORBIDDEN`.
 fn imports(source: &Source) -> Vec<String> {
     let Some(room) = source.room() else {
         return Vec::new();
@@ -185,7 +185,7 @@ fn imports(source: &Source) -> Vec<String> {
     found
 }
 
-/// Words that another room keeps for itself.
+/// Reports uses of `RESERVED` names outside their allowed modules.
 fn reserved_words(source: &Source) -> Vec<String> {
     let Some(room) = source.room().filter(|_| !source.is_test()) else {
         return Vec::new();
@@ -201,7 +201,7 @@ fn reserved_words(source: &Source) -> Vec<String> {
     found
 }
 
-/// Whether a line says a word; `std::time::{Duration, Instant}` says `std::time::Instant`.
+/// Returns whether `code` contains `word`. `std::time::{Duration, Instant}` counts as containing `std::time::Instant`.
 fn says(code: &str, word: &str) -> bool {
     let in_braces = || {
         let (path, name) = word.rsplit_once("::")?;
@@ -214,12 +214,12 @@ fn says(code: &str, word: &str) -> bool {
 }
 
 #[test]
-fn rooms_know_only_of_rooms_below_them() {
+fn modules_import_only_lower_layers() {
     check(imports);
 }
 
 #[test]
-fn every_room_has_its_place_and_every_place_its_room() {
+fn every_module_in_the_layer_list_exists() {
     let sources = sources();
     for room in ROOMS {
         assert!(
@@ -230,12 +230,12 @@ fn every_room_has_its_place_and_every_place_its_room() {
 }
 
 #[test]
-fn words_stay_in_their_rooms() {
+fn restricted_apis_are_used_only_in_their_allowed_modules() {
     check(reserved_words);
 }
 
 #[test]
-fn what_is_planted_is_found() {
+fn the_lints_detect_deliberate_violations() {
     let found =
         |rule: fn(&Source) -> Vec<String>, path: &str, text: &str| rule(&Source::new(path, text));
     let import = |path, text| found(imports, path, text);

@@ -1,9 +1,9 @@
-//! The files that the rules read, and how a rule is run over them.
+//! Loads and tokenizes the source files, and runs lint checks over them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A file below the root, and what is in it.
+/// A source file's path, relative to the repository root, and its contents.
 pub struct Source {
     pub path: String,
     pub text: String,
@@ -17,7 +17,7 @@ impl Source {
         }
     }
 
-    /// The room that a file of `src/` belongs to: its first directory, or its own name.
+    /// Returns the top-level module of a file in `src/`.
     pub fn room(&self) -> Option<&str> {
         let inner = self.path.strip_prefix("src/")?;
         let name = inner.split('/').next().unwrap_or(inner);
@@ -79,13 +79,13 @@ fn without_comment(line: &str) -> &str {
     if line.contains("://") { line } else { code }
 }
 
-/// The top of the repository.
+/// Returns the root directory of the repository.
 pub fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.ancestors().nth(2).unwrap()
 }
 
-/// Every file of ours that is written in Rust or Python.
+/// Loads the project's Rust and Python files.
 pub fn sources() -> Vec<Source> {
     let root = root();
     let mut files = Vec::new();
@@ -132,7 +132,7 @@ impl Token<'_> {
     }
 }
 
-/// The number of tokens through the bracket that closes the first one; 1 if that opens nothing.
+/// Returns the number of tokens in the leading bracketed group, or 1 if the first token is not an opening bracket.
 pub fn group_length(tokens: &[Token]) -> usize {
     let mut depth = 0;
     for (at, token) in tokens.iter().enumerate() {
@@ -170,7 +170,7 @@ pub fn is_in_identifier(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// The length of the comment, literal, identifier or other character with which Rust code begins.
+/// Returns the length in bytes of the first token of `code`.
 fn token_length(code: &str) -> usize {
     let through = |from: usize, end: &str| {
         code[from..]

@@ -2,10 +2,10 @@
 
 use super::source::{Source, check, group_length};
 
-/// Comments that leave open which party acts, or that lean on a neighbour that may move.
+/// Reports comments that do not name their subject, or that depend on a neighbouring comment.
 fn vague_comments(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
-    // The line and mark with which the last doc comment would continue.
+    // The line number and prefix that would continue the previous doc comment.
     let mut continuation = None;
     for token in source.tokens().iter().filter(|token| token.is_comment()) {
         if token.text.to_lowercase().contains("whoever") {
@@ -23,7 +23,7 @@ fn vague_comments(source: &Source) -> Vec<String> {
     found
 }
 
-/// A `match` on a bool or on `()`, known by its subject or by the pattern of its first arm.
+/// Reports each `match` on a bool or on `()`, recognized by its scrutinee or its first pattern.
 fn matches_for_conditions(source: &Source) -> Vec<String> {
     let tokens = source.code_tokens();
     let text = |at: usize| tokens.get(at).map_or("", |token| token.text);
@@ -54,7 +54,7 @@ fn conditions_are_written_with_if() {
 }
 
 #[test]
-fn planted_comments_are_found() {
+fn the_lint_detects_vague_comments() {
     for (text, violations) in [
         ("/// Whoever asks.", 1),
         ("f(\"a://b\"); // In whoever's turn.", 1),
@@ -72,7 +72,7 @@ fn planted_comments_are_found() {
 }
 
 #[test]
-fn planted_matches_are_found() {
+fn the_lint_detects_a_match_on_bool_or_unit() {
     for (text, violations) in [
         ("match a { true => 1, false => 2 }", 1),
         (

@@ -1,6 +1,6 @@
 //! The rules of this codebase that the compiler does not check, one module for each topic.
 //!
-//! The checks are functions over texts, so each has a test that plants what it must find.
+//! Each check is a function of source text, and has a test with deliberate violations.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -1,8 +1,8 @@
-//! Every ignored test is run by one tier of `.ci/run`, which tells them apart by the name of their module.
+//! Every ignored test runs in one tier of `.ci/run`, which selects tests by module name.
 
 use super::source::{Source, check};
 
-/// Ignored tests whose reason does not fit their place: "long: ..." within a module called `long`, else "needs ...".
+/// Reports ignored tests with the wrong reason: it must be "long: ..." in a module called `long`, and "needs ..." elsewhere.
 fn misplaced(source: &Source) -> Vec<String> {
     if source.path.starts_with("tests/tidy/") {
         return Vec::new();
@@ -28,12 +28,12 @@ fn misplaced(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn ignored_tests_say_which_tier_runs_them() {
+fn ignored_tests_give_a_reason_that_matches_their_ci_tier() {
     check(misplaced);
 }
 
 #[test]
-fn a_test_in_the_wrong_tier_is_found() {
+fn the_lint_detects_an_ignored_test_in_the_wrong_ci_tier() {
     for (text, expected) in [
         ("#[ignore = \"needs strace\"]", 0),
         ("mod long {\n    #[ignore = \"long: a minute\"]\n}", 0),

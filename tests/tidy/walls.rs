@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::imports::{Import, imports_in};
 use super::source::{Source, assert_none, sources};
 
-/// Rooms, each with files that must not import each other in a circle. A file includes the folder
-/// of its name, so `write/mod` is that one file.
+/// For each module, the files that must not form an import cycle. A name also covers the folder of that name; `write/mod` is a
+/// single file.
 const NO_CIRCLE: &[(&str, &[&str])] = &[
     (
         "replica",
@@ -54,7 +54,7 @@ const ONE_WAY: &[(&str, &str, &[&str])] = &[
 /// The files that hold the whole `Server` and a request's path through it.
 const ABOVE_SERVER_PARTS: &[&str] = &["mod", "connection", "dispatch"];
 
-/// Whether a source is the file `part` of a room, or lies in the folder of that name.
+/// Returns whether `source` is the file `part` of the given module, or is in the folder of that name.
 fn is_in(source: &Source, room: &str, part: &str) -> bool {
     source
         .path
@@ -90,7 +90,7 @@ fn forbidden_imports(
         .collect()
 }
 
-/// The files and folders directly in a room, without its `mod.rs`.
+/// Returns the files and folders directly in a top-level module, except `mod.rs`.
 fn children<'a>(room: &str, sources: &'a [Source]) -> Vec<&'a str> {
     let names: BTreeSet<&str> = sources
         .iter()
@@ -101,7 +101,7 @@ fn children<'a>(room: &str, sources: &'a [Source]) -> Vec<&'a str> {
     names.into_iter().collect()
 }
 
-/// Circles of imports among these parts of a room, and parts that do not exist.
+/// Reports import cycles among these parts of a module, and parts that do not exist.
 fn circles(room: &str, parts: &[&str], sources: &[Source]) -> Vec<String> {
     let part_of = |source: &Source| parts.iter().position(|part| is_in(source, room, part));
     let mut edges = BTreeMap::new();
@@ -123,7 +123,7 @@ fn circles(room: &str, parts: &[&str], sources: &[Source]) -> Vec<String> {
     found
 }
 
-/// The shortest circle through `start`. It passes later parts only, so each is reported once.
+/// Finds the shortest import cycle through `start`. Visits only higher indexes, so that each cycle is reported once.
 fn shortest_circle(start: usize, edges: &BTreeMap<(usize, usize), String>) -> Option<String> {
     let mut seen = BTreeSet::new();
     let mut queue = VecDeque::from([(start, "a circle:".to_owned())]);
@@ -147,7 +147,7 @@ fn the_core_of_commands_imports_nothing_else_of_commands() {
 }
 
 #[test]
-fn imports_form_no_circles() {
+fn imports_form_no_cycles() {
     let sources = sources();
     let mut found = circles("commands", &children("commands", &sources), &sources);
     for (room, parts) in NO_CIRCLE {
@@ -157,7 +157,7 @@ fn imports_form_no_circles() {
 }
 
 #[test]
-fn planted_imports_of_core_are_found() {
+fn the_lint_detects_forbidden_imports_in_commands_core() {
     for (text, violations) in [
         ("use crate::commands::hash::TABLE;", 1),
         ("use super::super::hash;", 1),
@@ -178,7 +178,7 @@ fn planted_imports_of_core_are_found() {
 }
 
 #[test]
-fn planted_circles_among_children_are_found() {
+fn the_lint_detects_import_cycles_among_submodules() {
     for (file, text, violations) in [
         ("c/inner", "use crate::commands::b::B;", 1),
         ("c/inner", "use crate::commands::a::A;", 1),
@@ -199,7 +199,7 @@ fn planted_circles_among_children_are_found() {
 }
 
 #[test]
-fn planted_circles_among_named_files_are_found() {
+fn the_lint_detects_import_cycles_among_listed_files() {
     for (text, other, violations) in [
         ("use ids::Id;", "write/ids", 1),
         ("use super::route::Way;", "route", 0),

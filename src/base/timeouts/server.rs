@@ -8,7 +8,7 @@ use std::time::Duration;
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The longest wait of a paused client before it reads the wall clock again, which may have been set.
 pub const PAUSE_CLOCK_CHECK: Duration = Duration::from_secs(1);
-/// How long a large batch keeps others from passing its turnstile.
+/// The longest time for which a large batch of requests delays other large batches.
 pub const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
 /// How long a small batch keeps others waiting when many clients are connected.
 pub const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
@@ -76,8 +76,8 @@ pub const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
 pub const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);
 /// How long a starting node waits for its peers to notice it.
 pub const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node that has founded a cluster of several machines waits for members of another one that take it for one of
-/// theirs: they look for it once a second.
+/// How long the founder of a multi-machine cluster waits in case an existing cluster contacts it as a member. Such a cluster
+/// retries once a second.
 pub const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a starting node waits for the first attempt on each link.
 pub const FIRST_ATTEMPTS_TIMEOUT: Duration = LINK_CONNECT_TIMEOUT.saturating_mul(2);

@@ -15,13 +15,13 @@ pub const OUT_OF_ORDER_LOCK_WAIT: Duration = Duration::from_micros(100);
 /// How often `Committer::run_sync` syncs under `SyncPolicy::EverySec`.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a submission may go without a waiter to lead its commit before the thread takes it.
+/// How long the commit thread leaves a submission for a waiter to commit before committing it itself.
 pub const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// How often the merge thread checks whether tables need merging.
 pub const MERGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A store of which no segment was full for so long is idle.
+/// The store is considered idle if no WAL segment has filled up for this long.
 pub const STORE_IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// How often the flush thread checks whether merging has caught up.

@@ -1,5 +1,5 @@
-//! Completions for bash, zsh and fish. Subcommands read their own words, so clap knows none of them: they are taken from the
-//! help texts, and the flags of a node from the table of settings.
+//! Completions for bash, zsh and fish. Subcommands parse their arguments without clap, so candidates come from the help texts and
+//! the table of settings.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +71,7 @@ fn script(template: &str, arm: fn(&str, &str) -> String) -> String {
 
 type Offers = BTreeSet<String>;
 
-/// Patterns for `FIRST:PREVIOUS`, and the words that may follow.
+/// Returns the completion rules: a pattern over the first and the previous argument (`FIRST:PREVIOUS`), and its candidates.
 fn rules() -> Vec<(String, Offers)> {
     let command = command();
     let names = offers(command.get_subcommands().map(Command::get_name));
@@ -107,7 +107,7 @@ fn settings() -> impl Iterator<Item = &'static Directive> {
     rows.filter(|row| !row.hidden)
 }
 
-/// The keywords of a subcommand's usage, and the flags of all its help.
+/// Returns the keywords in a subcommand's usage line and the flags in its help text.
 fn own_words(subcommand: &Command) -> Offers {
     let details = subcommand.get_after_help().map(ToString::to_string);
     let usage = usage(subcommand);
@@ -119,7 +119,7 @@ fn flags(text: &str) -> Offers {
     offers(literals(text).filter(|word| word.starts_with("--")))
 }
 
-/// The words that are typed as they stand: no placeholders, no numbers, and nothing that a shell would need quoted.
+/// Returns the literal keywords and flags in a help text, skipping placeholders, numbers and words that need shell quoting.
 fn literals(text: &str) -> impl Iterator<Item = &str> {
     text.split([' ', '\n', '[', ']', '|', ',']).filter(|word| {
         word.trim_start_matches('-')

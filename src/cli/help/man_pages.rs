@@ -15,7 +15,7 @@ const SYNTAX: &str = "\
 Each line holds a directive and its value, as in redis.conf. Every directive is also a flag (--port 7000) and an environment \
 variable (REDYNAMO_PORT=7000). Flags override the environment, which overrides the file. Each is shown here with its default.";
 
-/// redynamo(1).
+/// Renders the man page redynamo(1).
 pub(super) fn program() -> String {
     let command = command();
     let mut page = Roff::new("redynamo", 1, env!("CARGO_PKG_DESCRIPTION"));
@@ -54,7 +54,7 @@ fn describe(page: &mut Roff, subcommand: &Command) {
     let about = subcommand.get_about().map(ToString::to_string);
     page.item(&usage(subcommand), &about.unwrap_or_default());
     let details = subcommand.get_after_help().map(ToString::to_string);
-    // The page has these flags once, under OPTIONS.
+    // The connection flags are listed only once, under OPTIONS.
     let details = details.unwrap_or_default().replace(LOGIN, "");
     if !details.trim().is_empty() {
         page.request("RS");
@@ -63,7 +63,7 @@ fn describe(page: &mut Roff, subcommand: &Command) {
     }
 }
 
-/// redynamo.conf(5).
+/// Renders the man page redynamo.conf(5).
 pub(super) fn settings() -> String {
     let mut page = Roff::new("redynamo.conf", 5, "settings of a redynamo node");
     page.section("DESCRIPTION");
@@ -82,7 +82,7 @@ pub(super) fn settings() -> String {
     page.0
 }
 
-/// A page in the language of man(7).
+/// The roff source of a man page.
 struct Roff(String);
 
 impl Roff {

@@ -1,4 +1,4 @@
-//! The import that a new node runs on Redis' files in its directory. Like Redis, it loads all or fails.
+//! Imports the Redis files in a new node's data directory. As in Redis, the load fails unless it is complete.
 
 use std::io::ErrorKind;
 use std::slice::from_ref;
@@ -26,7 +26,7 @@ use crate::runtime::first_load::{FirstLoad, OwnNode};
 
 enum LoadError {
     Import(ImportError),
-    /// The first of the things that have no place here.
+    /// The first item that could not be imported.
     LeftOut {
         subject: String,
         reason: String,
@@ -39,7 +39,7 @@ impl<E: Into<ImportError>> From<E> for LoadError {
     }
 }
 
-/// Imports a file into the empty node of this process. The error names the cause and the cure.
+/// Imports a file into the empty node of this process. An error states the cause and how to fix it.
 pub fn load_at_start(load: &FirstLoad, node: OwnNode) -> Result<(), StartError> {
     run(load, node).map_err(|error| StartError(explain(load, error)))
 }
@@ -115,7 +115,8 @@ fn run(load: &FirstLoad, node: OwnNode) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// Where the snapshot ends, and where the commands do. Only the last part of an AOF may be truncated.
+/// Validates the input, and returns the end offsets of its snapshot and of its commands. Only the last part of an AOF may be
+/// truncated.
 fn check(copier: &mut Copier, input: &Input, load: &FirstLoad) -> Result<(u64, u64)> {
     if load.is_aof && input.size == 0 {
         return Ok((0, 0));

@@ -1,4 +1,4 @@
-//! A write for the target, and how a batch of them is spread over connections.
+//! Write commands for the target cluster, and the scheduling of a batch across connections (lanes).
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,21 +11,20 @@ use super::wire::Args;
 use crate::resp::client_side::{stream_command, write_command};
 use crate::ring::slot::hashtag;
 
-/// One command for the target.
 pub struct TargetCommand {
     pub db: u8,
     pub args: Args,
-    /// The keys that it writes, then those that it only reads.
+    /// The keys that the command writes, followed by those that it only reads.
     pub keys: SmallVec<[Name; 1]>,
-    /// How many of them it writes.
+    /// The number of leading entries of `keys` that are written.
     pub written: usize,
-    /// The value of a `SET` that is too long for memory; it stands in for the third argument.
+    /// The value of a `SET` that is too large for memory. It is sent as the third argument.
     pub value_file: Option<File>,
-    /// Whether its key is deleted first, in one transaction with it.
+    /// Whether the key is deleted first, in the same transaction as the command.
     pub replaces: bool,
-    /// From this time on, something that it builds on may have expired in the target.
+    /// The time from which a key or field that the command depends on may have expired in the target.
     pub valid_until: u64,
-    /// Whether an error reply is mended by copying its keys again, rather than reported.
+    /// Whether an error reply causes the keys to be copied again instead of being reported.
     pub recopy_on_error: bool,
 }
 
@@ -60,10 +59,10 @@ impl TargetCommand {
     }
 }
 
-/// The positions of ops that are sent together: one, or a transaction of several on one group.
+/// The batch indexes of commands sent together: a single command, or a transaction on one hash tag.
 pub type Unit = SmallVec<[usize; 2]>;
 
-/// A group with this many ops in a batch gets transactions, of at most `LONGEST_UNIT` ops each.
+/// A key or hash tag with this many commands in a batch is written in transactions of up to `LONGEST_UNIT` commands.
 const BUSY: usize = 16;
 const LONGEST_UNIT: usize = 128;
 
@@ -74,7 +73,7 @@ fn group(name: &Name) -> Group<'_> {
     (name.db, hashtag(&name.key))
 }
 
-/// The groups of an op's keys, except that of its first key.
+/// Returns the hash-tag groups of a command's keys, except the group of its first key.
 fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
     op.keys[1..]
         .iter()
@@ -82,21 +81,21 @@ fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
         .filter(|other| *other != group(&op.keys[0]))
 }
 
-/// What is planned for one group.
+/// The scheduling state of one hash-tag group.
 #[derive(Default, Clone, Copy)]
 struct Place {
     ops: usize,
     lane: Option<usize>,
-    /// The wave of the group's last unit.
+    /// The scheduling pass in which the group's latest command is sent.
     wave: usize,
-    /// Where its last unit is in the lane, if more ops may join it.
+    /// The index of the group's last [`Unit`] on its connection, if more commands may be added to it.
     open: Option<usize>,
 }
 
-/// What each of `lanes` connections sends, in order.
+/// Distributes `ops` over `lanes` connections, and returns the send order for each.
 ///
-/// Ops that share a group keep their order on one connection. Whenever a key repeats, a node's pipeline waits for the
-/// other replicas. So the first op of every group goes first, then the second, and a busy group's ops share transactions.
+/// Commands on one key or hash tag (a group) stay in order on one connection. A repeated key stalls a node's pipeline until the
+/// other replicas reply. So groups are interleaved round-robin, and a busy group's commands share transactions.
 pub fn schedule(
     ops: &[TargetCommand],
     lanes: usize,
@@ -143,12 +142,12 @@ pub fn schedule(
         .collect()
 }
 
-/// The stretches of a lane that share a database; each begins with a `SELECT`.
+/// Splits a connection's commands into consecutive runs on the same database. Each run needs a `SELECT`.
 pub fn runs<'a>(ops: &'a [TargetCommand], lane: &'a [Unit]) -> impl Iterator<Item = &'a [Unit]> {
     lane.chunk_by(|one, next| ops[one[0]].db == ops[next[0]].db)
 }
 
-/// How many commands a unit queues between `MULTI` and `EXEC`; none if it is a plain command.
+/// Returns the number of commands between `MULTI` and `EXEC`, or `None` if `unit` needs no transaction.
 pub fn queued(ops: &[TargetCommand], unit: &Unit) -> Option<usize> {
     Some(unit.len() + usize::from(ops[unit[0]].replaces)).filter(|count| *count > 1)
 }
@@ -174,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ops_that_share_a_key_keep_their_order_on_one_lane() {
+    fn commands_on_the_same_key_stay_ordered_on_one_connection() {
         let op = |keys: &str| {
             let keys: SmallVec<_> = keys
                 .bytes()

@@ -30,20 +30,20 @@ pub struct Copier<'a> {
     pub policy: Policy,
     /// Whether [`Table::Existing`] may have rows; an empty target saves a lookup for each key.
     pub has_existing: bool,
-    /// Every primary of a cluster has the same libraries, so only one copies them.
+    /// Whether to copy function libraries. All primaries of a cluster have the same ones, so only one copier does.
     pub copies_libraries: bool,
-    /// Whether deadlines are postponed while an AOF is replayed.
+    /// Whether expiry times are postponed, so that no key expires during an AOF replay.
     pub postpones: bool,
     /// Whether the keys that are being loaded have never been written, so that none needs deleting first.
     pub is_first_pass: bool,
     target: ImportTarget<'a>,
     batch: Vec<TargetCommand>,
     batch_bytes: usize,
-    /// The target works on this batch while the next one is made.
+    /// The batch in flight. The target executes it while the next one is built.
     sent: Option<Sent>,
-    /// Keys that have become stale since the last flush.
+    /// Keys marked since the last flush as needing to be copied again.
     failed: HashSet<Name>,
-    /// Since when every batch has met trouble, and the last trouble.
+    /// When the current series of failing batches began.
     failing_since: Option<Instant>,
     trouble: String,
 }
@@ -94,20 +94,20 @@ impl<'a> Copier<'a> {
         self.push(TargetCommand::new(name, args!["DEL", name.key.clone()]))
     }
 
-    /// The target, once it has answered everything that was pushed.
+    /// Waits for the replies to all queued commands, and returns the target connection.
     pub fn target(&mut self) -> Result<&mut ImportTarget<'a>> {
         self.dispatch()?;
         self.collect()?;
         Ok(&mut self.target)
     }
 
-    /// Waits for all replies, and returns the keys that have become stale since the last call.
+    /// Waits for all replies, and returns the keys marked since the last call as needing to be copied again.
     pub fn flush(&mut self) -> Result<HashSet<Name>> {
         self.target()?;
         Ok(std::mem::take(&mut self.failed))
     }
 
-    /// Waits for all replies, and takes those of `names` out of `table` that were written. Says whether all were.
+    /// Waits for all replies, and removes the successfully written `names` from `table`. Returns whether all writes succeeded.
     pub fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
         let failed = self.flush()?;
         names
@@ -133,7 +133,7 @@ impl<'a> Copier<'a> {
         self.collect()?;
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
-        // A key is on record as the import's own before the target has it.
+        // Record that the import created these keys before writing them to the target.
         self.state.flush()?;
         if !ops.is_empty() && !self.job.options.dry_run {
             self.sent = Some(self.target.send(ops)?);

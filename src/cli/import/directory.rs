@@ -1,4 +1,4 @@
-//! The state directory of an import. It may be one that the user also keeps other files in.
+//! The state directory of an import. It may also contain unrelated files of the user.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read};
@@ -7,23 +7,23 @@ use std::path::{Path, PathBuf};
 
 use super::error::{ImportError, Result};
 
-/// Says which import the state belongs to, and is locked while that runs.
+/// The file that identifies the import. It is locked while the import runs.
 const IDENTITY: &str = "redynamo-import.lock";
 
 pub struct StateDirectory {
     pub path: PathBuf,
     lock: File,
-    /// Whether this run made the directory, or gave it its name.
+    /// Whether the importer created or named the directory, and so may remove it.
     is_own: bool,
 }
 
-/// What must not change between two runs of one import.
+/// The parameters that must match for an import to resume.
 #[derive(Default, PartialEq, Eq)]
 pub struct ImportIdentity {
     pub cluster_id: String,
     /// The source with its slots or file sizes, and the filter.
     pub source: String,
-    /// Whether `--skip` was used: changes to the skipped keys are gone, so they cannot be replaced later.
+    /// Whether `--skip` was used. Changes to skipped keys are discarded, so a resumed run cannot replace those keys.
     pub skips: bool,
 }
 
@@ -77,7 +77,7 @@ impl StateDirectory {
         self.path.join(format!("redynamo-source-{number}"))
     }
 
-    /// The place for the state of one primary or file.
+    /// Creates and returns the state subdirectory for one source primary or file.
     pub fn part(&self, number: usize) -> io::Result<PathBuf> {
         let path = self.path_of(number);
         create_private(&path).map(|()| path)
@@ -98,7 +98,7 @@ impl StateDirectory {
         self.clear()?;
         fs::remove_file(self.path.join(IDENTITY))?;
         if self.is_own {
-            // It stays if something else has been put there.
+            // Fails, as intended, if the directory contains other files.
             let _ = fs::remove_dir(&self.path);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Why an import ends before it is complete, each in one line.
+//! The errors that abort an import.
 
 use std::io;
 
@@ -33,7 +33,7 @@ pub enum ImportError {
     Locked,
     #[error("Interrupted before the import was complete; run the same command to continue")]
     Interrupted,
-    /// Errors of sockets and of the source's files are converted where they occur; all others end up here.
+    /// An I/O error in the state directory. Socket and source file errors are converted where they occur.
     #[error("Cannot use the state directory (--state DIR): {0}")]
     State(#[from] io::Error),
 }

@@ -1,8 +1,8 @@
 //! Expiry in replayed commands.
 //!
-//! A Redis replica lets nothing expire until its primary says so. The target expires keys by its own clock, so a command
-//! that is applied late may find a key gone that the source still had. From a server such a key is copied again. An AOF
-//! cannot be asked: its deadlines are postponed by a constant during the replay, and put back at the end.
+//! A Redis replica expires keys only when its primary does. The target uses its own clock, so a delayed command may miss a key
+//! that the source still had. With a live source, that key is copied again. With an AOF, all expiry times are postponed by a
+//! constant during the replay and restored afterwards.
 
 use bytes::Bytes;
 
@@ -16,22 +16,22 @@ use crate::base::num::parse_i64;
 use crate::cli::client::{int, items, text};
 use crate::resp::Reply;
 
-/// About 1,100 years, in milliseconds; a field's deadline may not exceed 2^46.
+/// About 1,100 years, in milliseconds. A hash field's expiry time may not exceed 2^46.
 const POSTPONED_BY: u64 = 1 << 45;
-/// Deadlines after this time, in the year 2109, need no postponing.
+/// Expiry times after this one (in the year 2109) cannot be reached during a replay, and are left unchanged.
 const FAR: u64 = 1 << 42;
 
-/// What a command does to the deadlines of its key.
+/// How a command changes the expiry of its key or hash fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     None,
-    /// It replaces value and deadline, whatever they were.
+    /// The command replaces both the value and the expiry time.
     Overwrites(u64),
     Key(u64),
     Fields(u64),
 }
 
-/// The Unix milliseconds that a command or option and its amount name, and whether they count from now.
+/// Converts an expiry such as `EX 10` to Unix milliseconds. Also returns whether it was relative.
 fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
     let (factor, relative) = match &unit.to_ascii_uppercase()[..] {
         b"EX" | b"SETEX" | b"EXPIRE" | b"HEXPIRE" => (1000, true),
@@ -47,7 +47,7 @@ fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
     ))
 }
 
-/// The options of `SET` without `IFEQ` or its kin, whose operand could be mistaken for an option.
+/// Returns the options of `SET` without conditions such as `IFEQ`, whose operand could be mistaken for an option.
 fn without_comparison(options: &[Bytes]) -> Vec<&Bytes> {
     let (mut kept, mut words) = (Vec::new(), options.iter());
     while let Some(word) = words.next() {
@@ -76,14 +76,14 @@ fn split_fields(words: &[Bytes], width: usize) -> Option<(Args, &[Bytes])> {
     Some(([before, after].concat(), fields))
 }
 
-/// The true deadline of a postponed one.
+/// Returns the original expiry time, if `reply` holds one that was postponed for an AOF replay.
 fn put_back(reply: &Reply) -> Option<String> {
     let at = u64::try_from(int(reply)?).ok()?.checked_sub(POSTPONED_BY)?;
     (at < FAR).then(|| at.to_string())
 }
 
 impl Copier<'_> {
-    /// A deadline as the target is told it.
+    /// Formats an expiry time for the target, postponing it during an AOF replay.
     pub fn deadline(&self, at: u64) -> Bytes {
         let at = if self.postpones && at < FAR {
             at + POSTPONED_BY
@@ -93,8 +93,8 @@ impl Copier<'_> {
         at.to_string().into()
     }
 
-    /// Rewrites a command to absolute milliseconds. Conditions on the key are dropped, since a logged command has met
-    /// them. Returns its effect, and whether the deadline is only an estimate.
+    /// Rewrites a command's expiry as absolute milliseconds, and drops conditions, which a logged command has already met.
+    /// Returns the effect on expiry, and whether the time is only an estimate.
     pub fn normalize_expiry(&self, command: &mut Args) -> Option<(Effect, bool)> {
         let (rewritten, effect, relative) = match (&command[0][..], &command[1..]) {
             (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),
@@ -173,7 +173,7 @@ impl Copier<'_> {
         Some((effect, relative))
     }
 
-    /// Gives keys and fields their true deadlines after a replay. It can be repeated.
+    /// Restores the expiry times that were postponed during an AOF replay. Idempotent.
     pub fn put_deadlines_back(&mut self) -> Result<()> {
         for page in self.state.pages(Table::Notes, BATCH_OPS) {
             let mut expiring = Vec::new();

@@ -10,7 +10,7 @@ use super::snapshot::Checked;
 use super::state::{Phase, Table};
 use super::wire::Commands;
 
-/// How often an AOF is replayed before the target counts as unavailable.
+/// The number of attempts to replay an AOF before the target counts as unavailable.
 const REPLAYS: usize = 3;
 
 impl Copier<'_> {
@@ -28,7 +28,7 @@ impl Copier<'_> {
         } else {
             self.check_commands(input, head_end)?
         };
-        // Without its end, nothing vouches for the file.
+        // A truncated file cannot be verified, so it must not overwrite existing keys.
         if flaw.is_some() && self.policy == Policy::Replace {
             self.job.say(
                 "The end of the file is unreadable, so no key is replaced in spite of --replace.",
@@ -100,7 +100,7 @@ impl Copier<'_> {
         self.save()
     }
 
-    /// A log has no later state of a key to copy. So after a write with an unknown outcome the replay starts over.
+    /// Loads an AOF. Single keys cannot be copied again from a log, so a write with an unknown outcome restarts the replay.
     fn load_log(&mut self, input: &Input, start: u64, end: u64) -> Result<()> {
         for _ in 0..REPLAYS {
             if self.at.phase == Phase::Outdated || self.at.sent > self.at.applied {
@@ -126,7 +126,7 @@ impl Copier<'_> {
         Err(self.unavailable())
     }
 
-    /// Applies the commands up to `end`, or until a key becomes stale.
+    /// Applies the commands up to `end`. Stops early if a write fails and leaves a key stale.
     fn replay(&mut self, input: &Input, end: u64) -> Result<()> {
         self.progress.lock().begin(ImportStage::Copying, end);
         let mut commands = Commands::new(input.read_from(self.at.applied)?, self.at.applied);

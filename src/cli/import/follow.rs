@@ -20,17 +20,17 @@ use super::state::{Phase, Table};
 use super::wire::{BUFFER, Commands};
 use crate::rdb;
 
-/// Lets changes gather, since each batch costs a sync of the state.
+/// The pause that lets changes accumulate, since each batch costs an fsync of the import state.
 const GATHER: Duration = Duration::from_millis(10);
-/// How often stale keys are copied again, which bounds what a busy key costs the source.
+/// How often stale keys are copied again. This limits the load that a hot key puts on the source.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
-/// An import that is no further behind has caught up.
+/// The maximum replication lag at which the import counts as caught up.
 const CAUGHT_UP: Duration = Duration::from_secs(1);
 
-/// Why applying has ended without an error.
+/// Why the loop that applies changes stopped without an error.
 enum End {
     Finished,
-    /// The receiver has ended, or a new snapshot is needed.
+    /// The receiver thread has exited, or a new snapshot is needed.
     Cut,
 }
 
@@ -69,7 +69,7 @@ impl Copier<'_> {
         self.state.dir.join("snapshot.rdb")
     }
 
-    /// A link whose next bytes are changes, after downloading a snapshot if need be.
+    /// Opens the replication link and downloads a snapshot if necessary, leaving the link at the start of the change stream.
     fn attach(&mut self, primary: &mut Primary, offered: Option<Link>) -> Result<(Link, Spool)> {
         self.progress.lock().begin(ImportStage::Waiting, 0);
         let dir = self.state.dir.join("changes");
@@ -172,7 +172,7 @@ impl Copier<'_> {
                 if rounds.run(self, primary, spool)? {
                     return Ok(End::Finished);
                 }
-                // Rounds leave at least half of the time to the changes.
+                // Spend at most half of the time on copying keys again.
                 round_due = Instant::now() + ROUND_EVERY.max(began.elapsed());
             }
             sleep(GATHER);
@@ -184,15 +184,15 @@ impl Copier<'_> {
 /// The work between batches: copying keys again, and finding out whether the import has caught up or is finished.
 #[derive(Default)]
 struct Rounds {
-    /// The source's offset at the last round.
+    /// The source's replication offset at the previous check.
     reported: Option<u64>,
-    /// Its offset when the user asked to finish.
+    /// The source's replication offset when the user asked to finish.
     goal: Option<u64>,
     failing_since: Option<Instant>,
 }
 
 impl Rounds {
-    /// Says whether the import is finished. Changes go on being applied between failed rounds.
+    /// Copies stale keys again, and returns whether the import is finished. Outages shorter than `--retry` are ignored.
     fn run(&mut self, copier: &mut Copier, primary: &mut Primary, spool: &Spool) -> Result<bool> {
         match self.attempt(copier, primary, spool) {
             Err(ImportError::SourceUnavailable { .. } | ImportError::TargetUnavailable(_))

@@ -8,20 +8,20 @@ use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Call, resolve};
 
 pub struct Footprint {
-    /// Database and name of the keys that it writes, then of those that it only reads.
+    /// The database and name of each key that the command writes, followed by those that it only reads.
     pub keys: Vec<(u64, Bytes)>,
-    /// How many of them it writes.
+    /// The number of leading entries of `keys` that are written.
     pub written: usize,
-    /// The type of what it writes; none for commands that take any type.
+    /// The data type that the command writes; `None` if it accepts any type.
     pub kind: Option<Kind>,
-    /// Where `MOVE` and `COPY` name the database of their destination, which is the first of the keys.
+    /// The index of the destination database argument of `MOVE` or `COPY`. The destination is the first of `keys`.
     pub db_argument: Option<usize>,
-    /// Whether it may use keys that it does not name: a script, or `SORT` with patterns.
+    /// Whether the command may access undeclared keys, as a script or `SORT` with patterns does.
     pub reads_undeclared_keys: bool,
 }
 
 impl Footprint {
-    /// None for a command that redynamo does not have.
+    /// Returns `None` for an unsupported command.
     pub fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
         let spec = resolve(args).ok()?;
         let named = spec

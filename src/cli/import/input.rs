@@ -1,6 +1,6 @@
 //! The bytes of a snapshot or an AOF. The parts of a multi-part AOF read as one file with an RDB head.
 //!
-//! A gzip file is decompressed on each pass, so it needs no room on disk. Sizes and offsets count decompressed bytes.
+//! A gzip file is decompressed on each pass, so it needs no extra disk space. Sizes and offsets count decompressed bytes.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -16,12 +16,12 @@ use crate::resp::inline;
 
 pub type Contents = BufReader<Box<dyn Read>>;
 
-/// A diskless transfer ends with so many hexadecimal digits. `redis-cli --rdb -` cannot cut them off its output.
+/// The length of the hexadecimal marker that ends a diskless transfer. `redis-cli --rdb -` leaves it in its output.
 const END_MARK_BYTES: usize = 40;
 
 const GZIP: &[u8] = b"\x1f\x8b";
 
-/// How other compressed files begin, and the program that unpacks them.
+/// The magic bytes of unsupported compression formats, and the command that unpacks each.
 const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x28\xb5\x2f\xfd", "zstd -d"),
     (b"\xfd7zXZ", "xz -d"),
@@ -32,7 +32,7 @@ const COMPRESSED: [(&[u8], &str); 5] = [
 
 struct Part {
     path: PathBuf,
-    /// Its size when the import began.
+    /// The file's decompressed size when the import began.
     size: u64,
     is_gzip: bool,
 }
@@ -42,7 +42,7 @@ impl Part {
         let mut file = BufReader::new(File::open(&path)?);
         let is_gzip = file.fill_buf()?.starts_with(GZIP);
         if is_gzip {
-            // The trailer has the size only modulo 4 GiB. This pass also verifies the checksum.
+            // The gzip trailer stores the size modulo 4 GiB, so decompress to measure it. This also verifies the checksum.
             size = io::copy(&mut MultiGzDecoder::new(file), &mut io::sink()).map_err(|error| {
                 io::Error::other(format!("its gzip data is damaged or truncated ({error})"))
             })?;
@@ -67,11 +67,11 @@ impl Part {
 }
 
 pub struct Input {
-    /// What messages call it.
+    /// The name shown in messages.
     name: String,
     parts: Vec<Part>,
     pub size: u64,
-    /// Differs once a file has changed.
+    /// Changes whenever an input file is modified.
     pub fingerprint: String,
 }
 
@@ -137,7 +137,7 @@ impl Input {
         Ok(BufReader::with_capacity(BUFFER, all))
     }
 
-    /// Whether it begins with a snapshot, rather than with commands.
+    /// Returns whether the input begins with an RDB snapshot rather than commands.
     pub fn has_snapshot(&self) -> Result<bool> {
         match self
             .read_from(0)?
@@ -199,7 +199,7 @@ fn parts_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The base file, then the increments. A line reads `file NAME seq N type b`.
+/// Returns the base file and then the incremental files of an AOF manifest. Its lines read `file NAME seq N type b`.
 fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
     let mut parts = Vec::new();
     for line in fs::read_to_string(manifest)?

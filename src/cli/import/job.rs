@@ -1,4 +1,4 @@
-//! What all threads of an import share: its options, the target's limits, and the request to stop.
+//! The state shared by all threads of an import: options, the target's limits, and stop flags.
 
 use std::io::{Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,15 +18,15 @@ pub const PAUSE: Duration = Duration::from_millis(200);
 
 pub struct Job {
     pub options: Import,
-    /// The node of the target that the user named.
+    /// The target node given on the command line.
     pub entrance: Entrance,
-    /// The target instead of `entrance`, if the import runs within a node.
+    /// The in-process target, used instead of `entrance` when a node imports at startup.
     pub own_node: Option<OwnNode>,
     pub facts: TargetFacts,
     pub bar: ProgressBar,
-    /// Apply what the source has done until now, then end.
+    /// Set to apply the source's changes so far and then exit.
     pub finishing: AtomicBool,
-    /// End at the next opportunity.
+    /// Set to exit as soon as possible.
     pub aborting: AtomicBool,
 }
 
@@ -49,7 +49,7 @@ impl Job {
         }
     }
 
-    /// Repeats an attempt while the source or target is unavailable, for as long as `--retry` says.
+    /// Retries `attempt` while the source or target is unavailable, up to the `--retry` timeout.
     pub fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
         let mut since = None;
         loop {
@@ -75,7 +75,7 @@ impl Job {
     }
 }
 
-/// Unix milliseconds.
+/// Returns the current time in Unix milliseconds.
 pub fn now() -> u64 {
     jiff::Timestamp::now().as_millisecond().max(0) as u64
 }

@@ -1,4 +1,4 @@
-//! Function libraries. They follow the same policy as keys.
+//! Imports function libraries, with the same conflict policy as keys.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::rdb::{DumpPayload, read_string};
 use crate::resp::Reply;
 
-/// The database under which the state files libraries; no client can select it.
+/// The reserved database number under which the import state records function libraries.
 pub const LIBRARIES: u8 = Db::OWN.0;
 
 pub fn library(name: &[u8]) -> Name {
@@ -22,7 +22,7 @@ pub fn library(name: &[u8]) -> Name {
     }
 }
 
-/// The library whose code begins with `#!lua name=...`.
+/// Returns the library name from the `#!lua name=...` header of `code`.
 pub fn library_of(code: &[u8]) -> Name {
     let mut words = code.split(|byte| byte.is_ascii_whitespace() || b"=\"'".contains(byte));
     words.find(|word| word.eq_ignore_ascii_case(b"name"));
@@ -83,7 +83,7 @@ impl Copier<'_> {
         )?)
     }
 
-    /// Runs a command that is safe to repeat after all before it; a dry run has no reply.
+    /// Runs an idempotent command after all queued writes. Returns `None` in a dry run.
     pub fn run_keyless(&mut self, command: Args) -> Result<Option<Reply>> {
         if self.job.options.dry_run {
             Ok(None)

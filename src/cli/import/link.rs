@@ -15,7 +15,7 @@ use super::spool::Spool;
 use super::wire::{BUFFER, Connection, SILENCE, is_timeout, one_line};
 use crate::resp::Reply;
 
-/// How often the source is told how far its changes are applied.
+/// How often the applied replication offset is acknowledged to the source.
 const ACK_EVERY: Duration = Duration::from_millis(100);
 
 /// A connection on which `PSYNC` has been answered.
@@ -29,7 +29,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// Asks for the changes after `received`, or for a snapshot. `history` is empty at the first contact.
+    /// Requests the changes after offset `received`, or a snapshot. `history` is the replication id, empty on the first
+    /// connection.
     pub fn open(
         job: &Job,
         primary: &mut Primary,
@@ -41,7 +42,7 @@ impl Link {
         let (id, from) = received.map_or(("?", "-1".to_owned()), |offset| {
             (history, (offset + 1).to_string())
         });
-        // Old servers refuse capabilities, and do without them.
+        // Old servers reject `REPLCONF capa`, so an error reply is ignored.
         let greeted = connection.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"]);
         // Valkey 9 sends hashes with expiring fields only to replicas that can read them.
         let greeted = greeted.and_then(|_| connection.ask(&["REPLCONF", "version", "9.0.0"]));
@@ -58,7 +59,7 @@ impl Link {
         match answer.split(' ').collect::<Vec<_>>()[..] {
             ["+CONTINUE"] if received.is_some() => {}
             ["+CONTINUE", id] if received.is_some() => id.clone_into(&mut link.history),
-            // A source that came back empty must not erase the copy.
+            // A source that restarted empty must not erase the imported data.
             ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
                 return Err(ImportError::CannotResume(
                     "the source has a new replication id: either the import was paused for longer than the source's \
@@ -106,7 +107,7 @@ impl Link {
         }
     }
 
-    /// Saves the snapshot. It comes with its length, or without and then ends with a mark.
+    /// Downloads the snapshot, which is either length-prefixed or terminated by an EOF marker.
     pub fn download(
         &mut self,
         job: &Job,
@@ -126,7 +127,7 @@ impl Link {
             .begin(ImportStage::Receiving, length.unwrap_or(0));
         let (mut file, mut done, mut tail) = (File::create(path)?, 0, Vec::new());
         let mark_length = mark.map_or(0, <[u8]>::len);
-        // The source sends nothing after the mark until it is acknowledged.
+        // The source sends nothing after the EOF marker until it receives an acknowledgement.
         while length != Some(done) && mark != Some(&tail) {
             job.check_abort()?;
             let bytes = match self.connection.input.fill_buf() {
@@ -152,8 +153,8 @@ impl Link {
         Ok(file.set_len(done - mark_length as u64)?)
     }
 
-    /// Fills the spool until it is closed, reconnecting after breaks. Returns a new link if the source no longer has
-    /// the missing changes and sends a snapshot instead.
+    /// Receives changes into the spool until it is closed, reconnecting as needed. Returns a new link if the source requires a
+    /// full resynchronization.
     pub fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
         loop {
             match self.receive_until_break(spool) {

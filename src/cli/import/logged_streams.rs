@@ -1,12 +1,12 @@
 //! Redis logs `XADD` and `XTRIM` in forms that only its loader and its replicas accept:
 //!
-//! - A trim with `~` becomes the exact one that it came to, and keeps its `LIMIT`.
-//! - `IDMP` and `IDMPAUTO` stand beside the id that the entry got. A repetition, which has added nothing, keeps its `*`.
+//! - An approximate trim (`~`) is logged as the resulting exact trim, but keeps its `LIMIT`.
+//! - `IDMP` and `IDMPAUTO` are logged with the assigned entry id. A duplicate, which added no entry, keeps its `*`.
 
 use super::wire::{Args, args};
 use crate::commands::stream::automatic_name;
 
-/// The commands with which a client gets the same result.
+/// Converts a logged `XADD` or `XTRIM` into equivalent commands that a client may send.
 pub fn as_client_commands(command: Args) -> Vec<Args> {
     let Some(([verb, key], mut rest)) = command.split_first_chunk() else {
         return vec![command];
@@ -22,7 +22,7 @@ pub fn as_client_commands(command: Args) -> Vec<Args> {
             (b"LIMIT", [_, ..]) => (&mut limit, 2),
             (b"IDMPAUTO", [_, ..]) => (&mut message, 2),
             (b"IDMP", [_, _, ..]) => (&mut message, 3),
-            // The id, after which these words are fields.
+            // The entry id ends the options.
             _ => break,
         };
         (*words, rest) = rest.split_at(count);
@@ -51,7 +51,7 @@ pub fn as_client_commands(command: Args) -> Vec<Args> {
             id.clone()
         ],
     ];
-    // Last, since it may remove the new entry.
+    // Trim last, since trimming may remove the new entry.
     if !bound.is_empty() {
         commands.push([args!["XTRIM", key.clone()], trim].concat());
     }

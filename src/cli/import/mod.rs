@@ -7,9 +7,9 @@
 //!                                       ▲──────────────────── state
 //! ```
 //!
-//! Each primary has a thread, a `Copier` and a state of its own. Changes count exactly once because none is ever sent
-//! twice: a key whose write has an unknown outcome is replaced by a fresh copy. A marker written with each batch would
-//! not do, since a node that dies may have stored a batch that no other has, and bring it back when it returns.
+//! Each primary has its own thread, `Copier` and state. Changes apply exactly once because none is resent: after a write with an
+//! unknown outcome, the whole key is copied again. A marker per batch would not suffice, since a crashed node may hold the only
+//! copy of a batch and replicate it after restarting.
 
 mod at_start;
 mod batch;
@@ -66,7 +66,7 @@ use super::survey::Entrance;
 
 const REDRAW: Duration = Duration::from_millis(50);
 
-/// What one thread imports.
+/// A source that one thread imports.
 enum Part {
     Primary(Box<Primary>),
     File(Input),
@@ -155,7 +155,7 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
         .filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run)
     {
         None => directory.clear()?,
-        // A target that was flushed has nothing to continue from.
+        // An import cannot resume if the target has been flushed.
         Some(_) if options.restart || ImportTarget::new(job).databases_in_use()?.is_empty() => {
             for part in directory.parts() {
                 let progress = Mutex::default();
@@ -226,7 +226,7 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
     Ok(())
 }
 
-/// Runs a thread for each part. The first error ends them all.
+/// Imports each part on its own thread. The first error stops all threads.
 fn copy_all(
     job: &Job,
     copiers: &mut [Copier],
@@ -258,8 +258,8 @@ fn copy_all(
     first_error.into_inner().map_or(Ok(()), Err)
 }
 
-/// Shows progress and handles signals. The first finishes an import that has caught up and interrupts any other; the
-/// second ends the process, which the state is made to survive.
+/// Shows progress and handles signals. The first signal finishes an import that has caught up, and interrupts any other. The
+/// second exits at once; the saved state stays valid.
 async fn watch(
     job: &Job,
     progress: &[Mutex<ImportProgress>],

@@ -38,7 +38,7 @@ An interrupted import continues when the same command is run again. --port and -
 
 const RETRY: Duration = Duration::from_secs(30);
 
-/// The subcommand, for the help.
+/// Returns the clap definition of `redynamo import`.
 pub fn subcommand() -> Command {
     Command::new("import")
         .about("Copy a running Redis, Valkey or Redis Cluster and follow its changes, or load an RDB or AOF file")
@@ -47,7 +47,7 @@ pub fn subcommand() -> Command {
         .arg(raw_words())
 }
 
-/// What to import, and how.
+/// The options of `redynamo import`.
 #[derive(Debug)]
 pub struct Import {
     pub(super) origin: Origin,
@@ -101,7 +101,7 @@ impl Filter {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 
-    /// None if another database has been mapped to its number: two are never merged.
+    /// Maps a source database to its target. Returns `None` if another database maps there, since databases are never merged.
     pub fn target_db(&self, db: u64) -> Option<u64> {
         let target = self
             .moved
@@ -149,7 +149,7 @@ impl Filter {
 }
 
 impl Import {
-    /// The import of a file, without any option.
+    /// Returns the default options for importing a file.
     pub(super) fn of_file(path: PathBuf) -> Import {
         Import {
             origin: Origin::File(path),
@@ -164,7 +164,7 @@ impl Import {
         }
     }
 
-    /// Takes the import's own words out; those that name the target stay.
+    /// Removes and parses the import options from `words`, leaving the target's connection settings.
     pub fn take(words: &mut Vec<String>) -> Result<Import, Refusal> {
         let mut filter = Filter::take(words)?;
         let policies = [
@@ -238,7 +238,7 @@ impl Import {
     }
 }
 
-/// Takes the first word that is neither a flag nor a flag's value.
+/// Removes and returns the first positional argument.
 fn take_source(words: &mut Vec<String>) -> Result<String, Refusal> {
     let mut at = 0;
     while let Some(word) = words.get(at) {
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_name_login_address_and_database() {
+    fn url_is_parsed_into_credentials_address_and_database() {
         for (url, address, user, password, db) in [
             ("cache", "cache:6379", None, None, None),
             ("[::1]/", "[::1]:6379", None, None, None),

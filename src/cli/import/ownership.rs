@@ -14,19 +14,19 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::cli::client::{field, items};
 use crate::resp::Reply;
 
-/// Why `--skip` leaves a key out. The state keeps this text.
+/// The reason reported for a key omitted by `--skip`. This text is stored in the import state.
 pub const KEPT: &str = "already in the target, and kept";
 
-/// What writing a key means for the target's own data.
+/// Whether an imported key conflicts with a key that the target already had.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum KeyClaim {
     Free,
     Replaces,
-    /// The target's own key stays.
+    /// The target's existing key is kept.
     Denied,
 }
 
-/// A key of the source, for people.
+/// Formats a source key for messages.
 pub fn show(db: u64, key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(key) => format!("{key:?} (db {db})"),
@@ -35,7 +35,7 @@ pub fn show(db: u64, key: &[u8]) -> String {
 }
 
 impl Copier<'_> {
-    /// Records what the target has before the first write, as far as this source could have it too.
+    /// Records, before the first write, the target's existing keys that could conflict with this source.
     pub fn take_stock(&mut self, is_of_source: impl Fn(&[u8]) -> bool) -> Result<()> {
         if self.at.phase != Phase::New || !self.job.has_target() {
             return Ok(());
@@ -64,7 +64,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// The target's database for one of the source, if it is imported and has a place.
+    /// Maps a source database to its target. Returns `None` if it is filtered out or has no valid target.
     pub fn place_db(&self, db: u64) -> Option<u8> {
         let filter = &self.job.options.filter;
         filter
@@ -74,7 +74,8 @@ impl Copier<'_> {
             .ok()
     }
 
-    /// Where a key of the source goes. None if it is filtered out, or has no place, which is recorded.
+    /// Maps a source key to its target. Returns `None` if the key is filtered out, or cannot be stored and is recorded as
+    /// omitted.
     pub fn place(&self, db: u64, key: &Bytes) -> Result<Option<Name>> {
         let filter = &self.job.options.filter;
         if !filter.takes_db(db) || !filter.takes_key(key) {
@@ -99,12 +100,12 @@ impl Copier<'_> {
         Ok(None)
     }
 
-    /// Whether the key is the target's own.
+    /// Returns whether the target had the key before the import, and it has not been replaced.
     pub fn is_existing(&self, name: &Name) -> Result<bool> {
         Ok(self.has_existing && self.state.has(Table::Existing, name)?)
     }
 
-    /// Applies the policy to a key that is about to be written.
+    /// Applies the conflict policy to a key that is about to be written.
     pub fn claim(&mut self, name: &Name) -> Result<KeyClaim> {
         if !self.is_existing(name)? {
             return Ok(KeyClaim::Free);

@@ -1,4 +1,4 @@
-//! What the user sees while an import runs: a bar on a terminal, else a line every few seconds.
+//! Import progress: a bar on a terminal, otherwise a line every few seconds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,17 +28,17 @@ pub enum ImportStage {
     CaughtUp,
 }
 
-/// How far one primary or file has come.
+/// The progress of one source primary or file.
 #[derive(Clone, Default)]
 pub struct ImportProgress {
     pub stage: ImportStage,
-    /// Bytes of the stage; the total is 0 if it is unknown.
+    /// The bytes processed in this stage. `total` is 0 if unknown.
     pub done: u64,
     total: u64,
     /// The checkpoint that was saved last.
     pub at: Checkpoint,
     pub spool: Option<Arc<Spool>>,
-    /// Whether keys wait for a node of the target to return.
+    /// Whether keys with an unknown write outcome are waiting for a target node to come back up.
     pub has_suspects: bool,
 }
 
@@ -48,12 +48,12 @@ impl ImportProgress {
     }
 }
 
-/// The bytes done and in all of each primary, as last seen in one stage.
+/// The processed and total bytes of each primary in one import stage.
 #[derive(Default)]
 struct StageTally(Vec<(u64, u64)>);
 
 impl StageTally {
-    /// A primary that has left the stage counts as complete, or the bar would jump back.
+    /// Sums the processed and total bytes. A primary past `stage` counts as complete, so the progress bar does not jump back.
     fn sum(&mut self, all: &[ImportProgress], stage: ImportStage) -> (u64, u64) {
         self.0.resize(all.len(), (0, 0));
         for (seen, one) in self.0.iter_mut().zip(all) {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_primary_that_has_finished_its_snapshot_still_counts() {
+    fn progress_includes_primaries_that_finished_their_snapshot() {
         let mut all = vec![ImportProgress::default(); 2];
         for (one, done) in all.iter_mut().zip([90, 10]) {
             one.begin(ImportStage::Copying, 100);

@@ -15,12 +15,12 @@ use super::wire::{Args, args, bulk};
 use crate::cli::client::{int, items, text};
 use crate::resp::Reply;
 
-/// How many keys are asked for at once; the source buffers their values.
+/// The number of keys fetched per pipeline. The source has to buffer their values.
 const PAGE: usize = 64;
-/// How long the stream may take to reach the offset of a copy.
+/// How long to wait for the replication stream to reach the offset at which a key was fetched.
 const STREAM_DELAY: Duration = Duration::from_secs(2);
 
-/// What the source said of a key.
+/// A key's state as read from the source.
 struct Fetched<'a> {
     offset: u64,
     expires: Option<u64>,
@@ -29,8 +29,8 @@ struct Fetched<'a> {
 }
 
 impl Copier<'_> {
-    /// Makes the suspect keys stale, once no node can hold an unknown write to them that their coordinator has not seen.
-    /// Copying them again then replaces that write too.
+    /// Marks keys with an unknown write outcome to be copied again. It first reads them from all replicas, so that the new copy
+    /// supersedes the uncertain write.
     pub fn review_suspects(&mut self) -> Result<()> {
         if self.state.is_empty(Table::Suspect)? {
             return Ok(());
@@ -62,10 +62,10 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Corrects all keys that are inexact or stale.
+    /// Copies stale keys again, and corrects inexact expiry times and consumer group counters.
     pub fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
         let with_expiry = primary.is_before_7();
-        // An unknown command would abort the transaction that reads the expiry. The reply to TYPE lists no groups.
+        // On a server without streams, XINFO would abort the transaction. TYPE is a harmless substitute.
         let groups = if primary.has_streams() {
             args!["XINFO", "GROUPS"]
         } else {
@@ -159,7 +159,8 @@ impl Copier<'_> {
         })
     }
 
-    /// Runs `command` on the source for each key of a table, and takes out those that `write` has written.
+    /// Runs `command` on the source for each key in `table`, passes the result to `write`, and removes the key from `table` on
+    /// success.
     fn fetch_each(
         &mut self,
         primary: &mut Primary,
@@ -231,7 +232,7 @@ fn fetched<'a>(primary: &Primary, spool: &Spool, replies: &'a Reply) -> Result<F
     })
 }
 
-/// From `PEXPIRETIME`, or from the `PTTL` during which the source's clock stayed within one millisecond.
+/// Computes the expiry time from `PEXPIRETIME`, or from a `PTTL` between two `TIME` replies, preferably in the same millisecond.
 fn deadline_of(replies: &[Reply]) -> Option<u64> {
     let natural = |reply: &Reply| text(reply).parse::<u64>().ok();
     let millis = |time: &Reply| match items(time) {

@@ -26,7 +26,7 @@ use crate::rdb;
 
 type NotedKeys = SmallVec<[(Name, Note); 1]>;
 
-/// The next batch of the commands that begin before `end`, each with the offset at which it ends.
+/// Reads the next batch of commands that begin before `end`, each with its end offset.
 pub fn read_batch(
     commands: &mut Commands<impl BufRead>,
     end: u64,
@@ -72,9 +72,9 @@ struct Replay<'a, 'job, 'source> {
     primary: Option<&'source mut Primary>,
     /// An earlier run may have sent the commands up to this offset.
     sent_before: u64,
-    /// Where the current command ends.
+    /// The end offset of the current command.
     offset: u64,
-    /// Keys whose notes go once the target has confirmed their deletion.
+    /// Deleted keys, whose tracking state is dropped once the target confirms the deletion.
     deleted: HashSet<Name>,
 }
 
@@ -143,13 +143,13 @@ impl Replay<'_, '_, '_> {
         Ok(self.copier.state.note(name)?.unwrap_or_default())
     }
 
-    /// Whether the target's copy of a key is as the source's was just before the current command.
+    /// Returns whether the target's copy of a key matches the source as of just before the current command.
     fn is_in_step(&self, name: &Name, note: Note) -> Result<bool> {
         let is_due = self.offset > self.sent_before && self.offset > note.copied_at;
         Ok(self.primary.is_none() || (is_due && !self.copier.state.has(Table::Stale, name)?))
     }
 
-    /// Gives up replaying the current command for one of the keys that it writes.
+    /// Skips the current command for a key. The key is copied again from a live source, or reported as omitted for a file.
     fn give_up(&mut self, name: &Name, reason: &str) -> Result<()> {
         if self.primary.is_none() {
             return self.copier.omit(reason, name);
@@ -163,7 +163,7 @@ impl Replay<'_, '_, '_> {
         Ok(())
     }
 
-    /// The key, if the current command can simply overwrite it.
+    /// Returns the target key if the current command can overwrite it directly.
     fn overwritable(&mut self, key: &Bytes) -> Result<Option<Name>> {
         let Some(name) = self.copier.place(self.copier.at.db, key)? else {
             return Ok(None);
@@ -201,12 +201,12 @@ impl Replay<'_, '_, '_> {
         self.copier.write_dump(&name, dump, expires, self.offset)
     }
 
-    /// A command that redynamo does not have, or that names no key.
+    /// Handles a command that is unsupported or has no key.
     fn unsupported(&mut self, command: &Args) -> Result<()> {
         let keys = match &mut self.primary {
             Some(primary) => self.copier.job.retry(|| primary.keys_of(command))?,
             None if command[0] == "SWAPDB" || Footprint::of(0, command).is_some() => Vec::new(),
-            // Nearly every command begins with its key.
+            // Assume that the first argument is the key, as in nearly every command.
             None => command.get(1).cloned().into_iter().collect(),
         };
         let verb = one_line(&command[0]);
@@ -238,7 +238,7 @@ impl Replay<'_, '_, '_> {
             .kind
             .is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind))
         {
-            // It may have overwritten a key of a type that is imported.
+            // A command on a type that is filtered out may still overwrite an imported key.
             let overwrites = command[0] == "SET" || footprint.written < footprint.keys.len();
             return if overwrites {
                 self.delete(&footprint.keys[0].1)
@@ -256,7 +256,7 @@ impl Replay<'_, '_, '_> {
             command[at] = keys[0].0.db.to_string().into();
         }
         let live = self.primary.is_some();
-        // Redis 7.0 does not tell its replicas how many entries a group has read.
+        // Redis 7.0 does not replicate a consumer group's count of entries read.
         let inexact = live && (estimated || command[0] == "XCLAIM");
         let before = self.track(&keys, footprint.written, effect, inexact)?;
         let ignores_fields =
@@ -282,7 +282,7 @@ impl Replay<'_, '_, '_> {
         self.copier.flush().map(drop)
     }
 
-    /// The keys of a command with their notes, if it can be replayed.
+    /// Returns a command's keys and their tracking state, or `None` if it cannot be replayed.
     fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<NotedKeys>> {
         let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
         let by_type = !self.copier.job.options.filter.kinds.is_empty();
@@ -299,7 +299,7 @@ impl Replay<'_, '_, '_> {
                 continue;
             };
             if self.copier.is_existing(&name)? {
-                // Commands like EXPIRE create nothing, so they concern a key that was not imported.
+                // Commands like EXPIRE create no key, so here they refer to a source key that was not imported.
                 let creates = writes && (several || footprint.kind.is_some() || live && !by_type);
                 if !creates || too_long && !live || self.copier.claim(&name)? == KeyClaim::Denied {
                     replayable = false;
@@ -314,7 +314,7 @@ impl Replay<'_, '_, '_> {
             let note = self.note(&name)?;
             replayable &= self.is_in_step(&name, note)?;
             if live && several {
-                // What may be wrong with one key must not spread to another.
+                // A multi-key command must not propagate a possibly incorrect value to another key.
                 replayable &= note.inexact_until < self.offset
                     && !self.copier.state.has(Table::Suspect, &name)?;
             }
@@ -335,7 +335,7 @@ impl Replay<'_, '_, '_> {
         Ok(None)
     }
 
-    /// Updates the notes of the written keys. Returns the earliest deadlines that any of the keys had before.
+    /// Updates the tracking state of the written keys. Returns the earliest previous expiry times among all `keys`.
     fn track(
         &mut self,
         keys: &[(Name, Note)],
@@ -343,7 +343,7 @@ impl Replay<'_, '_, '_> {
         effect: Effect,
         inexact: bool,
     ) -> Result<Note> {
-        // Deadlines travel with RENAME and COPY; one that is noted too early only costs a copy.
+        // RENAME and COPY carry expiry times over, so assume the earliest. At worst, a key is copied again needlessly.
         let before = keys.iter().fold(keys[0].1, |earliest, (_, note)| Note {
             deadline: earliest.deadline.min(note.deadline),
             field_deadline: earliest.field_deadline.min(note.field_deadline),

@@ -19,12 +19,12 @@ use crate::rdb::{self, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
 
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
 
-/// What the first pass found.
+/// The result of validating an input file.
 #[derive(Default)]
 pub struct Checked {
-    /// Where the snapshot ends, or its last whole record.
+    /// The end offset of the snapshot, or of its last complete record.
     pub end: u64,
-    /// The error to end with, if it is truncated.
+    /// The error to report if the input is truncated.
     pub flaw: Option<ImportError>,
 }
 

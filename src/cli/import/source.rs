@@ -1,4 +1,4 @@
-//! The servers that are imported: finding a cluster's primaries, and asking one of them ordinary commands.
+//! The source servers: discovering a cluster's primaries, and sending them ordinary commands.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -19,11 +19,11 @@ pub struct Primary {
     pub entrance: Entrance,
     /// Empty for a single server.
     pub slots: Slots,
-    /// The first number of its version, if it states one.
+    /// The server's major version, if it reports one.
     major: Option<u32>,
     /// The addresses of all nodes of its cluster.
     nodes: Vec<String>,
-    /// Kept between uses that went well.
+    /// A connection kept for reuse.
     idle: Option<Connection>,
 }
 
@@ -47,7 +47,7 @@ impl Primary {
         }
     }
 
-    /// A handle with a connection of its own, to this node or another.
+    /// Returns a copy of this handle that opens a separate connection to `address`.
     pub fn at(&self, address: &str) -> Primary {
         Primary {
             entrance: Entrance {
@@ -126,7 +126,7 @@ impl Primary {
         !self.is_clustered() || self.slots.iter().any(|range| range.contains(&slot))
     }
 
-    /// Follows a failover. Fails if the slots no longer belong together.
+    /// Finds the current primary of these slots, following a failover. Fails if the source was resharded.
     pub fn locate(&mut self) -> Result<()> {
         if !self.is_clustered() {
             return Ok(());
@@ -169,7 +169,7 @@ impl Primary {
         }
     }
 
-    /// Turns an error reply into an error: one that waiting may mend, or one that it will not.
+    /// Converts an error reply into a transient or permanent import error.
     pub fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
         match reply.map_err(|error| self.broken(error))? {
             Reply::Error(why)
@@ -189,7 +189,7 @@ impl Primary {
         log_in(&self.entrance).map_err(|error| self.broken(error))
     }
 
-    /// Lends a connection. After an error it is closed, since replies may be outstanding.
+    /// Runs `work` on a connection. An error closes the connection, since replies may be outstanding.
     pub fn talk<T>(
         &mut self,
         work: impl FnOnce(&Primary, &mut Connection) -> Result<T>,
@@ -204,7 +204,7 @@ impl Primary {
         self.talk(|primary, connection| primary.checked(connection.ask(command)))
     }
 
-    /// How far its replication stream has come.
+    /// Returns the source's current replication offset.
     pub fn offset(&mut self, history: &str) -> Result<u64> {
         let info = text(&self.ask(&args!["INFO", "replication"])?);
         self.offset_in(&info, history)
@@ -219,7 +219,7 @@ impl Primary {
         offset.ok_or_else(|| self.refuses("INFO does not state its replication offset"))
     }
 
-    /// The keys of a command that only the source knows.
+    /// Looks up the keys of an unsupported command with `COMMAND GETKEYS` on the source.
     pub fn keys_of(&mut self, command: &Args) -> Result<Args> {
         self.talk(|primary, connection| {
             match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {

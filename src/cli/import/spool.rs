@@ -1,4 +1,4 @@
-//! The changes that have been received and not yet applied, in files.
+//! An on-disk buffer of changes that have been received but not yet applied.
 //!
 //! The source drops a replica that lets its output buffer grow, so changes are taken as fast as they come, however slow
 //! the target is. The byte at offset `n` of the stream lies at `n % SEGMENT` in the file named `n / SEGMENT`.
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 const SEGMENT: u64 = 16 << 20;
-/// The precision of the lag in seconds.
+/// The resolution at which replication lag is measured.
 const TICK: Duration = Duration::from_millis(100);
 
 pub struct Spool {
@@ -28,12 +28,12 @@ struct Marks {
     received: u64,
     applied: u64,
     closed: bool,
-    /// The end of each tick's unapplied bytes, and when the first of them arrived.
+    /// The end offset and arrival time of the unapplied bytes, with one entry per `TICK`.
     arrivals: VecDeque<(u64, Instant)>,
 }
 
 impl Spool {
-    /// Opens it with whatever an earlier run received after `applied`.
+    /// Opens the spool, keeping the bytes that an earlier run received after offset `applied`.
     pub fn open(dir: PathBuf, applied: u64) -> io::Result<Spool> {
         fs::create_dir_all(&dir)?;
         let mut received = applied;
@@ -59,7 +59,7 @@ impl Spool {
         })
     }
 
-    /// Opens it empty.
+    /// Creates an empty spool that starts at `offset`.
     pub fn create(dir: PathBuf, offset: u64) -> io::Result<Spool> {
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
@@ -83,7 +83,7 @@ impl Spool {
         self.marks.lock().applied
     }
 
-    /// How many bytes wait, and for how long the oldest has.
+    /// Returns the number of unapplied bytes and the age of the oldest.
     pub fn lag(&self) -> (u64, Duration) {
         let marks = self.marks.lock();
         (
@@ -95,7 +95,7 @@ impl Spool {
         )
     }
 
-    /// Forgets what lies before `applied`.
+    /// Records the applied offset, and deletes the segment files before it.
     pub fn release(&self, applied: u64) -> io::Result<()> {
         let mut marks = self.marks.lock();
         let passed = marks.arrivals.partition_point(|(end, _)| *end <= applied);
@@ -105,7 +105,7 @@ impl Spool {
             .try_for_each(|number| fs::remove_file(self.dir.join(number.to_string())))
     }
 
-    /// Tells the other thread that this one has ended.
+    /// Marks the spool closed and wakes waiting threads.
     pub fn close(&self) {
         self.marks.lock().closed = true;
         self.changed.notify_all();
@@ -115,7 +115,7 @@ impl Spool {
         self.marks.lock().closed
     }
 
-    /// Waits until the stream has been received up to `offset`, and says whether it has.
+    /// Waits until the stream has been received up to `offset`. Returns false on timeout or close.
     pub fn wait_for(&self, offset: u64, timeout: Duration) -> bool {
         let mut marks = self.marks.lock();
         self.changed.wait_while_for(
@@ -143,7 +143,7 @@ impl Spool {
     }
 }
 
-/// A place in the spool. Reading waits for more until the spool is closed.
+/// A position in the spool. Reads block until data arrives or the spool is closed.
 pub struct SpoolCursor<'a> {
     spool: &'a Spool,
     offset: u64,
@@ -151,7 +151,7 @@ pub struct SpoolCursor<'a> {
 }
 
 impl SpoolCursor<'_> {
-    /// Moves over up to `wanted` bytes within one file; `access` gets their position there and their number.
+    /// Advances by up to `wanted` bytes within one segment file, calling `access` with the file, position and length.
     fn advance(
         &mut self,
         wanted: u64,
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_survive_reopening_across_files_and_applied_files_go() {
+    fn spool_survives_reopening_and_deletes_applied_segments() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Spool::open(dir.path().to_owned(), SEGMENT - 2).unwrap();
         let first = open();

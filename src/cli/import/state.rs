@@ -1,4 +1,4 @@
-//! What the import of one primary or file remembers. It is on disk, so that it survives and memory stays bounded.
+//! The state of the import of one primary or file. It is kept on disk to survive restarts and to bound memory use.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -11,36 +11,36 @@ use crate::storage::map::DiskMap;
 
 /// A deadline or offset that is never reached.
 pub const NEVER: u64 = u64::MAX;
-/// Most bytes of notes that wait for the next checkpoint.
+/// The maximum bytes of per-key state buffered until the next checkpoint.
 const DEFERRED_BYTES: usize = 4 << 20;
 
-/// A key of the target.
+/// A key and its database in the target cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Name {
     pub db: u8,
     pub key: Bytes,
 }
 
-/// The first byte of a row. The first six are keyed by a [`Name`].
+/// The tables of the import state, identified by the first byte of a row key. The first six are keyed by a [`Name`].
 #[derive(Clone, Copy)]
 pub enum Table {
     /// Keys and libraries that the target had before, and that the import has not replaced.
     Existing = 1,
     /// Keys that must be copied again. Their changes are ignored until then.
     Stale = 2,
-    /// Keys with a write whose outcome is unknown. A node that is away may hold it and bring it back.
+    /// Keys with a write of unknown outcome. A node that is down may hold the write and replicate it later.
     Suspect = 3,
-    /// Keys whose expiry or group counters must be read from the source, since its commands do not state them.
+    /// Keys whose expiry or consumer group counters must be read from the source, since the replicated commands lack them.
     Inexact = 4,
     /// Function libraries that the import has loaded.
     Libraries = 5,
     /// A [`Note`] for each key that expires or has changed since the snapshot.
     Notes = 6,
-    /// The names of the snapshot's keys, many to a row.
+    /// The names of the snapshot's keys, packed many per row.
     Ledger = 7,
     /// The pending ids of each stream, by its position in the snapshot.
     Pending = 8,
-    /// What was left out, by reason.
+    /// The items that were not imported, grouped by reason.
     Omitted = 9,
     Checkpoint = 10,
 }
@@ -49,11 +49,11 @@ pub enum Table {
 pub struct Note {
     /// The key does not expire in the target before this time.
     pub deadline: u64,
-    /// None of its fields does before this time.
+    /// No hash field of the key expires before this time.
     pub field_deadline: u64,
     /// The target's copy already has all changes up to this offset.
     pub copied_at: u64,
-    /// Up to this offset its expiry and group counters may differ from the source's.
+    /// Up to this replication offset, the key's expiry and consumer group counters may differ from the source's.
     pub inexact_until: u64,
 }
 
@@ -86,11 +86,11 @@ pub enum Phase {
     New = 0,
     Snapshot = 1,
     Changes = 2,
-    /// What was written must be deleted and copied again.
+    /// The imported data must be deleted and copied again.
     Outdated = 3,
 }
 
-/// How far the import has come.
+/// The saved progress from which an import resumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checkpoint {
     pub phase: Phase,
@@ -98,7 +98,7 @@ pub struct Checkpoint {
     pub position: u64,
     /// The commands up to this offset are in the target.
     pub applied: u64,
-    /// Those from there up to this offset may be.
+    /// The commands between `applied` and this offset may or may not have reached the target.
     pub sent: u64,
     /// The source's database that is selected at `applied`.
     pub db: u64,
@@ -113,9 +113,9 @@ pub struct Checkpoint {
 pub struct State {
     pub dir: PathBuf,
     map: DiskMap,
-    /// Names that are not in the ledger yet.
+    /// Encoded key names not yet written to [`Table::Ledger`].
     unlisted: Vec<u8>,
-    /// Notes that are not in the map yet, and their size.
+    /// Buffered rows of [`Table::Notes`] not yet written to `map`.
     deferred: Vec<(Vec<u8>, Vec<u8>)>,
     deferred_bytes: usize,
 }
@@ -205,7 +205,7 @@ impl State {
         self.flush()
     }
 
-    /// Makes everything but the deferred notes survive the end of the process.
+    /// Writes out the state so that it survives a process crash, except for rows buffered by [`State::defer_note`].
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.unlisted.is_empty() {
             let names = std::mem::take(&mut self.unlisted);
@@ -217,7 +217,7 @@ impl State {
         self.map.flush()
     }
 
-    /// Makes what was saved survive a crash of the machine.
+    /// Syncs the saved state to disk.
     pub fn sync(&self) -> io::Result<()> {
         self.map.sync()
     }
@@ -238,7 +238,7 @@ impl State {
         self.map.range(&[table as u8], &[table as u8 + 1])
     }
 
-    /// The names that a table has now.
+    /// Iterates over the keys currently in `table`.
     pub fn names(&self, table: Table) -> impl Iterator<Item = io::Result<Name>> + use<> {
         self.rows(table).map(|row| {
             let mut key = row?.0.slice(1..);
@@ -249,7 +249,7 @@ impl State {
         })
     }
 
-    /// The names that a table has now, `size` at a time.
+    /// Iterates over the keys currently in `table`, in batches of `size`.
     pub fn pages(
         &self,
         table: Table,
@@ -290,7 +290,7 @@ impl State {
         self.map.put(&row(Table::Notes, name), &note.pack())
     }
 
-    /// Sets a note by the next [`State::save`], for much less. Until then the key's note must be neither read nor set.
+    /// Buffers a key's note for a cheaper bulk write by the next [`State::save`]. Until then, the note must not be read or set.
     pub fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
         let (key, value) = (row(Table::Notes, name), note.pack());
         self.deferred_bytes += key.len() + value.len();
@@ -306,7 +306,7 @@ impl State {
         self.map.put_all(std::mem::take(&mut self.deferred))
     }
 
-    /// Adds a key to the ledger, which costs far less than a row of its own.
+    /// Records an imported key in [`Table::Ledger`], which is much cheaper than one row per key.
     pub fn list(&mut self, name: &Name) {
         self.unlisted.put_u8(name.db);
         self.unlisted.put_u32(name.key.len() as u32);
@@ -353,13 +353,13 @@ impl State {
             subject.as_bytes(),
         ]
         .concat();
-        // Subjects that differ only after the cut still count as two.
+        // The appended hash keeps truncated subjects distinct.
         row.truncate(MAX_KEY_BYTES);
         row.put_u64(xxhash_rust::xxh3::xxh3_64(subject.as_bytes()));
         self.map.put(&row, &[])
     }
 
-    /// Reasons and subjects, sorted.
+    /// Iterates over the omitted items as sorted (reason, subject) pairs.
     pub fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
         self.rows(Table::Omitted).map(|row| {
             let key = row?.0;

@@ -1,4 +1,4 @@
-//! What an import says at its end: what was copied, and what was left out.
+//! The final report of an import: the data copied and the data omitted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,21 +11,20 @@ use super::job::Job;
 use super::ownership::KEPT;
 use super::state::Checkpoint;
 
-/// How many keys are named for each reason without `--list-omitted`, and how many characters of each.
+/// The number of example keys shown per omission reason without `--list-omitted`.
 const EXAMPLES: usize = 3;
 const EXAMPLE_LENGTH: usize = 80;
 
-/// What an import has left out.
+/// The kind of data that an import has omitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LeftOut {
     Nothing,
-    /// Only what `--skip` asked for.
+    /// Only keys that already existed in the target, as `--skip` requested.
     Skipped,
-    /// Data that the target should have.
+    /// Data that could not be imported.
     Data,
 }
 
-/// Prints the summary.
 pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<LeftOut> {
     let sum = |of: fn(&Checkpoint) -> u64| {
         copiers

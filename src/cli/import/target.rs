@@ -1,4 +1,4 @@
-//! The cluster that is imported into: its limits, and pipelines to the coordinator of each key.
+//! The target cluster: its limits, and pipelined connections (lanes) to the coordinator of each key.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -17,12 +17,12 @@ use crate::resp::Reply;
 use crate::ring::Partitions;
 use crate::runtime::first_load::OwnNode;
 
-/// A node serves each connection on one thread.
+/// Connections per target node. A node serves each connection on a single thread.
 const LANES_PER_NODE: usize = 2;
-/// How long connections and routes are used before the members are asked for again.
+/// How often the member list, connections and routes are refreshed.
 const ROUTES_LAST: Duration = Duration::from_secs(10);
 
-/// What the target says of itself before the import begins.
+/// The target's identity and limits, read before the import begins.
 pub struct TargetFacts {
     pub cluster_id: String,
     pub databases: u64,
@@ -75,9 +75,9 @@ impl TargetFacts {
 /// Why a command did not succeed.
 #[derive(Clone)]
 pub enum Failure {
-    /// It would fail again.
+    /// The command was rejected, and a retry would fail too.
     Rejected(String),
-    /// The cluster is in trouble. It may or may not have been done.
+    /// A transient failure. The command may or may not have been applied.
     Uncertain(String),
     /// Nothing will succeed until an operator steps in.
     Fatal(String),
@@ -136,12 +136,12 @@ fn open(entrance: &Entrance, own: Option<&OwnNode>) -> Result<Connection, Failur
 
 pub struct ImportTarget<'a> {
     job: &'a Job,
-    /// Every member that was last heard of.
+    /// The last known members of the target cluster.
     members: Vec<Entrance>,
     lanes: Vec<Connection>,
-    /// The lane of each partition.
+    /// The connection for each partition, as an index into `lanes`.
     routes: Vec<usize>,
-    /// When the lanes were opened; none after trouble.
+    /// When the connections were opened; `None` after a failure, to force a reconnect.
     connected: Option<Instant>,
 }
 
@@ -197,7 +197,7 @@ impl<'a> ImportTarget<'a> {
             if *field(member, "myself") == Reply::Bool(true) {
                 self.add_lanes(first, &node.name)?;
             } else if *field(member, "live") == Reply::Bool(true) {
-                // The others forward to a member that cannot be reached from here.
+                // If a member is unreachable from here, other members forward its commands.
                 let _ = self.add_lanes(&first.at(&node), &node.name);
             }
         }
@@ -220,7 +220,7 @@ impl<'a> ImportTarget<'a> {
                     entrance.address
                 )));
             }
-            // Otherwise a command could be evaluated by a node that lacks the one before it.
+            // Without strict quorums, a command could run on a node that missed the previous write.
             checked(node.ask(&["DYNAMO.QUORUM", "STRICT", "yes"]))?;
             self.lanes.push(node);
         }
@@ -262,7 +262,7 @@ impl<'a> ImportTarget<'a> {
         })
     }
 
-    /// How each op of a batch failed, if it did.
+    /// Reads the replies to a batch, and returns the failure, if any, of each command.
     pub fn collect(&mut self, sent: &Sent) -> Vec<Option<Failure>> {
         let mut failures = vec![None; sent.ops.len()];
         for (lane, (order, written)) in self.lanes.iter_mut().zip(&sent.lanes) {
@@ -283,7 +283,7 @@ impl<'a> ImportTarget<'a> {
                             .iter()
                             .for_each(|at| failures[*at] = Some(failure.clone())),
                         Ok(Reply::Array(each)) if replies > 1 => {
-                            // From the end, since a DEL may come first.
+                            // Match replies from the end, since the transaction may begin with an extra DEL.
                             let answered = unit.iter().rev().zip(each.into_iter().rev());
                             answered
                                 .for_each(|(at, reply)| failures[*at] = checked(Ok(reply)).err());
@@ -302,8 +302,7 @@ impl<'a> ImportTarget<'a> {
         failures
     }
 
-    /// The replies to commands that are safe to repeat, which they are while the cluster is in trouble.
-    /// A command that is rejected for good has its error as its reply.
+    /// Sends idempotent commands, retrying on transient failures. A permanent rejection is returned as an error reply.
     pub fn ask_all(&mut self, db: u8, commands: &[Args]) -> Result<Vec<Reply>> {
         self.job.retry(|| {
             self.connect()?;
@@ -321,7 +320,7 @@ impl<'a> ImportTarget<'a> {
         })
     }
 
-    /// The reply to one command that is safe to repeat, and must succeed.
+    /// Sends one idempotent command with retries. An error reply becomes an `Err`.
     pub fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
         Ok(checked(Ok(self
             .ask_all(db, &[command])?

@@ -1,4 +1,4 @@
-//! Writes a whole value with ordinary commands of bounded size. It replaces what the key held, so it can be repeated.
+//! Writes a whole value using ordinary commands of bounded size. The write replaces the key, so it is idempotent.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -20,18 +20,18 @@ use crate::base::stream_settings::IdempotencyWindow;
 use crate::model::RowKey;
 use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
 
-/// Most arguments and bytes of one command, beyond a single element.
+/// The argument count and byte size at which a collection is split into another command.
 const CHUNK_ARGS: usize = 1024;
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Bytes that the row of an element has beside its key's head and its name: a tag, and a hash or score.
+/// The bytes in an element's row key besides the key prefix and element name: a tag, and a hash or score.
 const ELEMENT_OVERHEAD: usize = 9;
 
 pub const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
 const LONG_NAME: &str =
     "a field or member longer than 64 KB together with its key; the others were copied";
 
-/// A value that is about to be read.
+/// A source value whose items are read incrementally.
 pub struct IncomingValue<'a> {
     pub kind: Type,
     pub expires: Option<u64>,
@@ -40,7 +40,8 @@ pub struct IncomingValue<'a> {
     pub items: &'a mut dyn FnMut() -> Result<Option<Item>>,
 }
 
-/// Reads a value to its end, and returns the sorted ids that are pending in any group, or known of a producer.
+/// Consumes a value, and returns the sorted stream ids that are pending in a consumer group or recorded for an idempotent
+/// producer.
 pub fn pending_ids(
     mut next: impl FnMut() -> Result<Option<Item>, rdb::RdbError>,
 ) -> Result<Vec<StreamId>, rdb::RdbError> {
@@ -56,7 +57,7 @@ pub fn pending_ids(
 }
 
 impl Copier<'_> {
-    /// Writes the value that a key had at offset `copied_at`, 0 for the snapshot. Says whether it was written.
+    /// Writes a key's value as of replication offset `copied_at` (0 for the snapshot). Returns whether it was written.
     pub fn write_value(
         &mut self,
         name: &Name,
@@ -83,7 +84,7 @@ impl Copier<'_> {
         };
         if note != Note::default() && (self.job.is_live() || self.postpones) {
             if self.is_first_pass {
-                // A snapshot has each key once, and a run that continues writes the keys after the checkpoint again.
+                // Deferring is safe: a snapshot has each key once, and a resumed run rewrites the keys after the checkpoint.
                 self.state.defer_note(name, note)?;
             } else {
                 self.state.set_note(name, note)?;
@@ -92,8 +93,7 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    /// Removes the copy of a key that the source has and the target is not to have. A change to it must not build on
-    /// nothing, so it counts as expired.
+    /// Deletes the target's copy of an omitted key. The key is recorded as expired, so a later change to it triggers a full copy.
     pub fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
         self.write_absent(
             name,
@@ -195,7 +195,7 @@ impl Copier<'_> {
         Ok(file)
     }
 
-    /// Returns when the first field expires, if the key was written.
+    /// Writes a collection. Returns its earliest field expiry time, or `None` if the key was not written.
     fn write_collection(
         &mut self,
         name: &Name,
@@ -238,12 +238,12 @@ impl Copier<'_> {
 struct Writer<'a, 'job> {
     copier: &'a mut Copier<'job>,
     name: &'a Name,
-    /// Whether the next command replaces the target's own key, which stays if that command is refused.
+    /// Whether the next command replaces a key that the target already had. The key is kept if the command is refused.
     replaces: bool,
     longest_name: usize,
     chunk: Args,
     chunk_bytes: usize,
-    /// Commands that follow the current chunk.
+    /// Commands to send after the current chunk.
     after_chunk: Vec<Args>,
     field_deadline: u64,
     pending: Peekable<std::vec::IntoIter<StreamId>>,
@@ -251,7 +251,7 @@ struct Writer<'a, 'job> {
     has_entries: bool,
     group: Bytes,
     consumer: Option<Bytes>,
-    /// Commands that follow all items.
+    /// Commands to send after the last item of the collection.
     closing: Vec<Args>,
 }
 
@@ -281,7 +281,7 @@ impl<'a, 'job> Writer<'a, 'job> {
         }
     }
 
-    /// Why the target would refuse an item, and its whole chunk with it.
+    /// Returns the reason if the target would reject `item`, which would fail the whole command.
     fn misfit(&self, kind: Kind, item: &Item) -> Option<&'static str> {
         let is_long = |value: &Bytes| value.len() as u64 > self.copier.job.facts.longest_value;
         match item {
@@ -363,7 +363,7 @@ impl<'a, 'job> Writer<'a, 'job> {
                 if self.placeholders > 0 {
                     self.closing.push(with_added(entries_added));
                 }
-                // Before the groups, since none can have read more entries than were added.
+                // Set the added-entries count before creating consumer groups, whose read counts may not exceed it.
                 self.push(with_added(entries_added.saturating_add(self.placeholders)))
             }
             Item::Group {
@@ -450,7 +450,7 @@ impl<'a, 'job> Writer<'a, 'job> {
         }
     }
 
-    /// Adds the pending ids before the entry `next`, or all that are left.
+    /// Adds placeholder entries for the deleted pending ids before `next`, or for all remaining ones.
     fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
         while let Some(id) = self
             .pending

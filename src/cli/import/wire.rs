@@ -56,7 +56,7 @@ pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
     Ok(connection)
 }
 
-/// A server's text, short and without control characters.
+/// Truncates a server's message and strips its control characters.
 pub fn one_line(text: &[u8]) -> String {
     String::from_utf8_lossy(text)
         .chars()
@@ -69,7 +69,7 @@ pub fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-/// What happened to a connection, in plainer words than the system's.
+/// Returns a readable description of a connection error.
 pub fn describe(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
@@ -86,7 +86,6 @@ pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// The bytes of a bulk reply.
 pub fn bulk(reply: &Reply) -> Option<Bytes> {
     if let Reply::Bulk(bytes) = reply {
         Some(bytes.clone())
@@ -97,7 +96,8 @@ pub fn bulk(reply: &Reply) -> Option<Bytes> {
 
 const MALFORMED: rdb::RdbError = rdb::RdbError::Damaged("command");
 
-/// Reads logged commands. A node's own decoder would take damage for inline commands, and knows no annotations.
+/// Reads commands from an AOF or replication stream. The server's decoder is unsuitable: it would parse corrupt data as inline
+/// commands, and does not support AOF annotations.
 pub struct Commands<R> {
     input: R,
     line: Vec<u8>,
@@ -114,7 +114,7 @@ impl<R: BufRead> Commands<R> {
         }
     }
 
-    /// The next command, with its name in upper case; an annotation reads as `PING`.
+    /// Reads the next command and upper-cases its name. An AOF annotation is returned as `PING`.
     pub fn read(&mut self) -> Result<Args, rdb::RdbError> {
         self.read_line()?;
         if self.line.starts_with(b"#") && self.line.ends_with(b"\n") {
@@ -172,7 +172,7 @@ mod tests {
     const LOGGED: &[u8] = b"*3\r\n$3\r\nset\r\n$0\r\n\r\n$4\r\na\r\nb\r\n";
 
     #[test]
-    fn a_command_is_read_whole_or_called_truncated() {
+    fn log_reader_rejects_truncated_and_malformed_commands() {
         let mut commands = Commands::new(LOGGED, 7);
         assert_eq!(commands.read().unwrap(), args!["SET", "", "a\r\nb"]);
         assert_eq!(commands.offset, 7 + LOGGED.len() as u64);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_offset_counts_the_bytes_taken_from_any_log() {
+    fn offset_equals_bytes_consumed_even_in_a_corrupt_log() {
         let mut rng = Rng::new(1);
         for _ in 0..5000 {
             let mut log = LOGGED.repeat(3);

@@ -1,4 +1,4 @@
-//! The categories of commands, which follow from their families and flags.
+//! ACL categories, derived from each command's family and flags.
 
 use crate::commands::core::spec::{Flags, Group, Spec};
 
@@ -30,8 +30,8 @@ pub const CATEGORIES: [&str; 24] = [
     "dynamo",
 ];
 
-/// The categories of a command, in the order of [`CATEGORIES`]: those it declares or those of its family, and what its
-/// flags imply.
+/// Returns a command's categories in the order of [`CATEGORIES`]: the declared ones (by default its family's), plus those implied
+/// by its flags.
 pub fn categories(spec: &Spec) -> Vec<&'static str> {
     let family: &[&str] = match spec.group {
         Group::String => &["string"],

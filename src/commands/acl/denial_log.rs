@@ -1,4 +1,4 @@
-//! `ACL LOG`: what this node has refused lately. Equal refusals that follow each other closely are one entry.
+//! `ACL LOG`: this node's recent denials. Identical denials in close succession share one entry.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use crate::commands::core::facts::ClientFacts;
 use crate::commands::node::client_list::line;
 use crate::resp::Reply;
 
-/// A refusal joins an equal one among so many of the latest entries, if that is no older than this; as in Redis.
+/// How many recent entries are searched for an identical denial to merge with, and their maximum age, as in Redis.
 const JOINED_AMONG: usize = 10;
 const JOINED_WITHIN_MS: u64 = 60_000;
 
@@ -35,7 +35,7 @@ struct Entry {
 }
 
 impl DenialLog {
-    /// Notes that `user` was refused something, and keeps at most `limit` entries.
+    /// Records a denial for `user`, keeping at most `limit` entries.
     pub fn add(
         &self,
         denial: &Denial,

@@ -1,4 +1,4 @@
-//! What holds of all users and all commands.
+//! Tests of ACL properties that hold for all users and commands.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -42,7 +42,7 @@ fn rules() -> impl Strategy<Value = Vec<Bytes>> {
     proptest::collection::vec(select(all), 0..12)
 }
 
-/// Rules that are refused are left out.
+/// Applies `rules` to a user, skipping invalid rules.
 fn changed(user: Option<&User>, rules: &[Bytes]) -> User {
     let user = user.cloned().unwrap_or_else(|| User::new(false));
     rules.chunks(1).fold(user, |user, rule| {
@@ -67,7 +67,7 @@ fn refusal(user: &User, line: &str, db: u8) -> Option<DenialReason> {
     .map(|denial| denial.reason)
 }
 
-/// A bit for each thing that the user may do.
+/// Returns a bit mask of the sample commands and logins that the user is permitted.
 fn rights(user: &User) -> u64 {
     let calls = CALLS
         .iter()
@@ -81,14 +81,14 @@ fn rights(user: &User) -> u64 {
 
 proptest! {
     #[test]
-    fn a_user_is_stored_as_it_is(rules in rules()) {
+    fn user_encoding_round_trips(rules in rules()) {
         let user = changed(None, &rules);
         let read = User::decode(&user.encode()).unwrap();
         prop_assert_eq!((rights(&read), read.encode()), (rights(&user), user.encode()));
     }
 
     #[test]
-    fn an_intersection_has_no_right_that_one_side_lacks(base in rules(), one in rules(), other in rules()) {
+    fn user_intersection_grants_only_rights_that_both_users_have(base in rules(), one in rules(), other in rules()) {
         let base = changed(None, &base);
         let (one, other) = (changed(Some(&base), &one), changed(Some(&base), &other));
         let both = one.intersection(&other);
@@ -97,9 +97,9 @@ proptest! {
         prop_assert_eq!(one.intersection(&one), one);
     }
 
-    /// The model keeps every write with the writes that it had seen. Messages arrive late, twice and in any order.
+    /// The reference model records each write with its causal predecessors. Messages are delayed, duplicated and reordered.
     #[test]
-    fn nodes_agree_in_the_end_and_never_permit_what_an_unreplaced_write_forbids(
+    fn replicated_users_converge_and_never_regain_revoked_rights(
         steps in proptest::collection::vec((0..3usize, 0..6u8, any::<usize>(), rules()), 1..25),
     ) {
         let nodes = [1, 2, 3].map(|actor| Users::new(actor, None));
@@ -139,7 +139,7 @@ proptest! {
     }
 
     #[test]
-    fn a_pattern_fits_the_keys_that_it_fits_elsewhere(front in "a{0,10}", rest in r"[ab*?\\]{0,3}\*?", end in r"[ab\x00]{1,3}") {
+    fn acl_key_patterns_agree_with_glob_matching(front in "a{0,10}", rest in r"[ab*?\\]{0,3}\*?", end in r"[ab\x00]{1,3}") {
         let (pattern, key) = (format!("{front}{rest}"), format!("{front}{end}"));
         let fits = crate::base::glob::matches(pattern.as_bytes(), key.as_bytes());
         for command in ["GET", "MGET"] {
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn any_rule_is_taken_or_refused(rule in r#"[-+~%&(>#!<]?(db=|@|R|W|~|\||get|config|[ ()"'\\*\[,0-9\n\x00é]){0,8}"#) {
+    fn arbitrary_rules_are_rejected_or_round_trip(rule in r#"[-+~%&(>#!<]?(db=|@|R|W|~|\||get|config|[ ()"'\\*\[,0-9\n\x00é]){0,8}"#) {
         let _ = User::decode(rule.as_bytes());
         if let Ok(user) = User::new(false).with(&[rule.into()], false) {
             prop_assert_eq!(rights(&User::decode(&user.encode()).unwrap()), rights(&user));
@@ -157,7 +157,7 @@ proptest! {
 }
 
 #[test]
-fn two_sides_that_each_take_a_right_away_leave_the_rest() {
+fn concurrent_revocations_both_apply_and_keep_other_rights() {
     let both = user("on >a ~a* ~b* +@all -set").intersection(&user("on >a ~a* +@all -config|set"));
     assert_eq!(both, user("on >a ~a* +@all -set -config|set"));
 }
@@ -186,7 +186,7 @@ fn every_command_that_names_keys_needs_a_pattern_for_them() {
 }
 
 #[test]
-fn a_prefix_and_a_second_spelling_give_no_right() {
+fn command_prefixes_and_aliases_do_not_bypass_acl_checks() {
     let app = user("+@all -flushall -dynamo|put %R~a* db=0");
     for (line, reason) in [
         ("DYNAMO.WITH R 1 GET a", None),
@@ -206,7 +206,7 @@ fn a_prefix_and_a_second_spelling_give_no_right() {
 }
 
 #[test]
-fn a_user_stays_in_its_databases() {
+fn user_is_confined_to_its_permitted_databases() {
     let app = user("+@all ~* &* db=1,2");
     for line in [
         "GET k",
@@ -241,7 +241,7 @@ fn a_user_stays_in_its_databases() {
 }
 
 #[test]
-fn reading_data_and_reshaping_the_cluster_are_rights_apart() {
+fn dynamo_data_and_admin_commands_have_separate_categories() {
     let of = |name: &str| categories(by_full_name(format!("dynamo|{name}").as_bytes()).unwrap());
     for name in
         "join leave drain remove replace weight zone replicas layout backup restore sync hot slow"
@@ -256,7 +256,7 @@ fn reading_data_and_reshaping_the_cluster_are_rights_apart() {
 }
 
 #[test]
-fn a_command_that_exists_here_is_not_listed_as_foreign() {
+fn list_of_unimplemented_commands_names_no_implemented_command() {
     for name in include_str!("foreign.txt").split_whitespace() {
         assert!(by_full_name(name.as_bytes()).is_none(), "{name}");
     }

@@ -41,7 +41,7 @@ impl Session {
         self.login.generation != users.generation()
     }
 
-    /// Looks its user up again. If that is gone, the session may do nothing more, and closes.
+    /// Reloads the session's user. If the user was deleted, the session loses all rights and closes.
     pub fn catch_up(&mut self, users: &Users) {
         self.login.generation = users.generation();
         if self.is_sentinel {
@@ -58,19 +58,19 @@ impl Session {
         self.login.restricted = restrictions(user);
     }
 
-    /// Its user, unless that may do everything.
+    /// Returns the user's rights, or `None` if the user is unrestricted.
     pub fn restricted(&self) -> Option<&dyn Rights> {
         self.login.restricted.as_deref()
     }
 
-    /// Whether its user may make a call in a database.
+    /// Checks that the session's user may run `call` in `db`.
     #[inline]
     pub fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
         self.restricted()
             .map_or(Ok(()), |user| user.check(call, db))
     }
 
-    /// Where its commands are called now.
+    /// Returns whether the current command is top-level, being queued, or run by `EXEC`.
     pub fn context(&self) -> CallSite {
         match (self.executes, self.multi) {
             (true, _) => CallSite::Exec,
@@ -79,7 +79,8 @@ impl Session {
         }
     }
 
-    /// What another node needs to run a script of this session with its rights; none if it may do everything.
+    /// Encodes the session's identity, so that another node can run its script with its rights. Returns `None` for an
+    /// unrestricted user.
     pub fn caller(&self, command: &[u8]) -> Option<Bytes> {
         self.restricted()?;
         let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
@@ -95,7 +96,7 @@ impl Session {
         )
     }
 
-    /// The session behind [`Session::caller`], with the rights that its user has here, and the command that it called.
+    /// Decodes the result of [`Session::caller`] into a session and a command name. The user's rights are looked up on this node.
     pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();

@@ -136,9 +136,9 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
     }
 }
 
-/// Whether `maxmemory` leaves room for what these rules add. Rights can always be taken away.
+/// Checks that the new rules fit within `maxmemory`. Revoking rights is always allowed.
 fn check_room(users: &Users, name: &Bytes, rules: &[Bytes]) -> Result<(), NoHeadroom> {
-    // These begin a password, a pattern, a selector or a command: the rules that can pile up.
+    // Only rules that add a password, pattern, selector or command can accumulate.
     let adds = |rule: &Bytes| rule.first().is_some_and(|first| b">#~%&(+".contains(first));
     if users.get(name).is_some() && !rules.iter().any(adds) {
         return Ok(());
@@ -170,7 +170,7 @@ fn dry_run(call: &Call, session: &Session, users: &Users) -> Answer {
         return Err(miscounted(spec, args));
     }
     match user.check(&Call { spec, args }, session.db) {
-        // In Redis it is the command itself that refuses those.
+        // In Redis, `SORT` checks access to its patterns only when it runs, so a dry run succeeds.
         Ok(())
         | Err(Denial {
             reason: DenialReason::UnnamedKeys,
@@ -208,7 +208,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn at_first_there_is_one_user() {
+    fn only_the_default_user_exists_initially() {
         let mut bench = Bench::new();
         bench.check("ACL WHOAMI", "$7\r\ndefault\r\n");
         bench.check("ACL USERS", "*1\r\n$7\r\ndefault\r\n");
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_may_run_what_there_is() {
+    fn dryrun_permits_the_default_user_and_validates_its_arguments() {
         let mut bench = Bench::new();
         bench.check("ACL DRYRUN default ping", "+OK\r\n");
         bench.check("ACL DRYRUN default client id", "+OK\r\n");
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_have_a_digit_for_every_four_bits() {
+    fn genpass_returns_one_hex_digit_per_four_bits() {
         let mut bench = Bench::new();
         bench.check("ACL GENPASS 5", "$2\r\nab\r\n");
         assert!(bench.run("ACL GENPASS").starts_with("$64\r\n"));

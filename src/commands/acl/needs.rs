@@ -1,4 +1,4 @@
-//! What a command needs of its user. All of it follows from the command's declaration, and is worked out once.
+//! The permissions that each command requires, computed once from its declaration.
 
 use std::sync::LazyLock;
 
@@ -10,16 +10,16 @@ use crate::commands::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.
 pub const READ: u8 = 1;
-/// The right to write it.
+/// The right to write a key.
 pub const WRITE: u8 = 2;
 
-/// What one command needs.
+/// The permissions that one command requires.
 pub struct Needs {
-    /// The command that rules name it by. `DYNAMO.GET` is `DYNAMO GET`, and the subcommands of `DEBUG` are `DEBUG`.
+    /// The canonical command for ACL rules: `DYNAMO.GET` maps to `DYNAMO GET`, and subcommands of `DEBUG` map to `DEBUG`.
     pub command: &'static Spec,
-    /// The place of that command among all.
+    /// The index of `command` in the command table.
     pub place: usize,
-    /// Whether it uses the connection's database.
+    /// Whether the command uses the connection's database.
     pub uses_db: bool,
     /// Whether the command has keys. Shard channels take key positions, but do not count as keys.
     pub has_keys: bool,
@@ -73,7 +73,7 @@ pub fn rights_for_key(call: &Call, nth: usize) -> u8 {
     rights(access_words_of_call(call.spec, call.args, nth))
 }
 
-/// From the words of a key specification. `EXISTS` and its kin need neither right: any pattern that fits will do.
+/// Converts key specification flags to rights. Commands such as `EXISTS` need neither right, only a matching pattern.
 fn rights(words: &[&str]) -> u8 {
     words.iter().fold(0, |rights, word| match *word {
         "access" => rights | READ,
@@ -82,7 +82,7 @@ fn rights(words: &[&str]) -> u8 {
     })
 }
 
-/// What is done to the key that is `at`-th among a command's keys.
+/// Returns the key specification flags for a command's key number `at`.
 pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
     match spec.access {
         [] if spec.flags.has(Flags::WRITE) => &["RW", "access", "update"],
@@ -92,7 +92,7 @@ pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
     }
 }
 
-/// What one call does to the key that is `at`-th among its keys.
+/// Like [`access_words`], but takes the call's options into account.
 pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
     match spec.access_of_call {
         Some(access) => access(args),

@@ -1,4 +1,4 @@
-//! The commands that a selector permits: the rules as they were given, and what they come to.
+//! The set of commands that an ACL selector permits, and the rules that define the set.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const FOREIGN: &str = include_str!("foreign.txt");
 pub(super) struct Permitted {
     /// Whether the rules begin with `+@all`.
     from_all: bool,
-    /// The rules since then, in lower case: whether each permits, and what it names.
+    /// The rules after the initial `+@all` or `-@all`, each as (permits, lower-case name).
     rules: Vec<(bool, Vec<u8>)>,
     /// Whether each command is permitted, indexed by its place in the command table.
     whole: Vec<bool>,
@@ -26,7 +26,7 @@ pub(super) struct Permitted {
 }
 
 impl Permitted {
-    /// All commands, or none.
+    /// Creates a set of all commands, or an empty set.
     pub fn new(all: bool) -> Permitted {
         let whole = everything().map(|_| all).collect();
         Permitted {
@@ -83,7 +83,7 @@ impl Permitted {
         Ok(())
     }
 
-    /// Keeps a rule, in place of the earlier ones that it overrides entirely.
+    /// Records a rule, and drops the earlier rules that it fully overrides.
     pub fn note(&mut self, permits: bool, name: Vec<u8>) {
         self.rules.retain(|(_, earlier)| {
             !matches!(earlier.strip_prefix(&name[..]), Some([] | [b'|', ..]))
@@ -125,7 +125,7 @@ impl Permitted {
         }
     }
 
-    /// The rules that make this set.
+    /// Returns the ACL rules that define this set.
     pub fn words(&self) -> Vec<Vec<u8>> {
         let word = |permits: bool, name: &[u8]| [if permits { b"+" } else { b"-" }, name].concat();
         let rules = self
@@ -137,15 +137,14 @@ impl Permitted {
             .collect()
     }
 
-    /// The commands that both sets have.
     pub fn intersection(&self, other: &Permitted) -> Permitted {
-        // Commands of later versions are in a set that begins with all of them.
+        // A set based on `+@all` includes commands of future versions, so start from a set without it if there is one.
         let mut both = if self.from_all && !other.from_all {
             other.clone()
         } else {
             self.clone()
         };
-        // A container comes before its subcommands, so their rules correct what its rule did.
+        // A parent command precedes its subcommands, so their rules override its rule.
         for needs in nameable().filter_map(Needs::of) {
             let (place, name) = (needs.place, needs.command.full_name().into_bytes());
             let whole = self.has_whole(place) && other.has_whole(place);
@@ -171,13 +170,13 @@ impl Permitted {
     }
 }
 
-/// Every command under the one name that stands for it.
+/// Returns every command once, without aliases.
 fn nameable() -> impl Iterator<Item = &'static Spec> {
     everything()
         .filter(|spec| Needs::of(spec).is_some_and(|needs| std::ptr::eq(needs.command, *spec)))
 }
 
-/// The command of a name. In `debug|sleep` the second word is a first argument, as in Redis.
+/// Looks up the command that a rule names. As in Redis, `sleep` in `debug|sleep` is a first argument, not a subcommand.
 fn named(name: &[u8]) -> Option<&'static Spec> {
     let spec = by_full_name(name)?;
     Some(Needs::of(spec)?.command).filter(|command| command.name != spec.container)

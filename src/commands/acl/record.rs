@@ -1,8 +1,8 @@
-//! What the cluster knows of one user: a multi-value register under a version vector.
+//! The replicated state of one ACL user: a multi-value register with a version vector.
 //!
-//! A write replaces the versions that its node has seen. Writes that did not see each other stay as siblings, and the user
-//! is then their intersection; a removal among them removes it. So no merge brings back a right that a write took away,
-//! and no clock decides anything. The record of a removed user stays for ever, as a tombstone.
+//! A write replaces the versions that its node has seen. Concurrent writes remain as siblings: the user gets the intersection of
+//! their rights, and a concurrent deletion wins. A merge therefore never restores a revoked right or depends on wall time. A
+//! deleted user's record stays permanently as a tombstone.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 /// The replicated state of one user.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct UserRecord {
-    /// The user's name.
     pub name: Bytes,
-    /// How often it was removed. Connections belong to the user of one such count, not to a later one of its name.
+    /// How many times the user was deleted. Connections store this count, so that they cannot inherit a recreated user of the
+    /// same name.
     pub removals: u64,
-    /// The last write of each actor: its number, and while no other has replaced it, the encoded user. Empty for a removal.
+    /// Each actor's last write: its sequence number and the encoded user (`None` once superseded, empty for a deletion).
     writes: BTreeMap<u64, (u64, Option<Bytes>)>,
 }
 
@@ -51,7 +51,7 @@ impl UserRecord {
         }
     }
 
-    /// Whether both records go back to the same user, and not just to the same name.
+    /// Returns whether the records share history, as opposed to being created independently under one name.
     pub(super) fn is_related_to(&self, other: &UserRecord) -> bool {
         self.writes
             .keys()
@@ -64,13 +64,13 @@ impl UserRecord {
             .filter_map(|(_, version)| version.as_ref())
     }
 
-    /// Whether it has siblings that differ.
+    /// Returns whether the record has concurrent versions that differ.
     pub fn is_in_conflict(&self) -> bool {
         self.versions()
             .any(|version| Some(version) != self.versions().next())
     }
 
-    /// The user; none if it is removed. A version that cannot be read here gives no rights.
+    /// Returns the merged user, or `None` if deleted. A version that cannot be decoded grants no rights.
     pub(super) fn user(&self) -> Option<User> {
         if self.versions().any(Bytes::is_empty) {
             return None;
@@ -81,7 +81,7 @@ impl UserRecord {
         siblings.reduce(|both, next| both.intersection(&next))
     }
 
-    /// As it is stored and sent.
+    /// Encodes the record for storage and replication.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, &self.name);
@@ -115,7 +115,7 @@ impl UserRecord {
     }
 }
 
-/// Versions hold the hashes of passwords.
+/// Omits the versions, which contain password hashes.
 impl std::fmt::Debug for UserRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Record")

@@ -1,4 +1,4 @@
-//! What the parsers of rules share: their errors, in Redis' words, and how rules are cut into words.
+//! Shared parts of ACL rule parsing: Redis' error messages, and the grouping of arguments into rules.
 
 use bytes::Bytes;
 
@@ -36,15 +36,13 @@ pub enum RuleError {
     TooMany,
 }
 
-/// Most rules of one user. Each is compared with those before it when it is added, and may be with every key.
+/// Maximum number of rules per user. Adding a rule and checking a key both take time linear in this number.
 pub const MAX_RULES: usize = 10_000;
 
-/// A rule that is refused. The rule may hold a password: it is for the client that sent it, and for no log.
+/// An invalid rule. It may contain a password, so it is returned to the client but must not be logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadRule {
-    /// As it was given.
     pub rule: String,
-    /// What is wrong with it.
     pub why: RuleError,
 }
 
@@ -56,7 +54,7 @@ impl BadRule {
         }
     }
 
-    /// The cause for a log: it names the rule only if that is about a command.
+    /// Returns a message that is safe to log: it quotes the rule only for an unknown command or category.
     pub fn cause(&self) -> String {
         match self.why {
             RuleError::Unknown => {
@@ -67,14 +65,14 @@ impl BadRule {
     }
 }
 
-/// Whether a name or a pattern can stand as one word in a line.
+/// Returns whether a name or pattern is free of whitespace and NUL bytes.
 pub fn is_word(text: &[u8]) -> bool {
     !text
         .iter()
         .any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
 }
 
-/// The rules that `words` make: a selector reaches from a word that begins with `(` to one that ends with `)`.
+/// Groups arguments into rules. A selector spans from an argument that begins with `(` to one that ends with `)`.
 pub(super) fn rules_of(mut words: &[Bytes]) -> Result<Vec<Vec<u8>>, BadRule> {
     let mut rules = Vec::new();
     while let [first, ..] = words {

@@ -18,8 +18,8 @@ use crate::commands::core::spec::{Flags, Handler, Reach};
 struct Pattern {
     text: Vec<u8>,
     rights: u8,
-    /// The first bytes before any wildcard, up to eight, as by [`head`], and which bits those are. Most patterns are
-    /// `prefix:*`, so one comparison rules a name out.
+    /// Up to eight bytes of the literal prefix, packed by [`head`]; `mask` selects their bits. Most patterns are `prefix:*`, so
+    /// one comparison rejects a name.
     head: u64,
     mask: u64,
     /// The length of the prefix, if a `*` at its end is the only wildcard.
@@ -55,7 +55,7 @@ impl Pattern {
     }
 }
 
-/// Whether one of the patterns fits a name, and gives these rights.
+/// Returns whether any pattern matches `name` and grants `rights`.
 #[inline]
 fn any_fits(patterns: &[Pattern], name: &[u8], rights: u8) -> bool {
     let head = head(name);
@@ -70,7 +70,7 @@ fn any_fits(patterns: &[Pattern], name: &[u8], rights: u8) -> bool {
     })
 }
 
-/// Patterns in the order in which they were given; none stands for everything.
+/// Patterns in insertion order; `None` matches everything.
 type Patterns = Option<Vec<Pattern>>;
 
 /// A set of commands, with the keys, channels and databases that they may touch.
@@ -79,12 +79,12 @@ pub(super) struct Selector {
     pub commands: Permitted,
     keys: Patterns,
     channels: Patterns,
-    /// None stands for all.
+    /// `None` permits all databases.
     databases: Option<BTreeSet<i64>>,
 }
 
 impl Selector {
-    /// One that permits no command. `all_channels` is what `acl-pubsub-default` says.
+    /// Creates a selector that permits no command. `all_channels` comes from `acl-pubsub-default`.
     pub fn new(all_channels: bool) -> Selector {
         let channels = (!all_channels).then(Vec::new);
         Selector {
@@ -173,10 +173,10 @@ impl Selector {
         })
     }
 
-    /// Whether it permits a call in a database.
+    /// Checks that the selector permits `call` in `db`.
     pub fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
         let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
-        // The command behind a prefix is checked by itself.
+        // The command wrapped by a prefix such as `DYNAMO.WITH` is checked separately.
         let is_prefix = matches!(call.spec.run, Handler::Prefix(_));
         if let Some(databases) = self.databases.as_ref().filter(|_| !is_prefix) {
             check_databases(databases, call, needs.uses_db.then_some(db))
@@ -220,7 +220,7 @@ impl Selector {
         refused.map_or(Ok(()), |at| Err(denied(DenialReason::Channel, at)))
     }
 
-    /// A client's pattern must be one of the selector's, letter for letter.
+    /// Returns whether a channel is permitted. A subscription pattern must equal one of the selector's patterns exactly.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         let Some(patterns) = &self.channels else {
             return true;
@@ -275,7 +275,7 @@ impl Selector {
         })
     }
 
-    /// The rules that make it, with spaces between them.
+    /// Returns the selector's rules, separated by spaces.
     pub fn text(&self) -> Vec<u8> {
         let mut words = self.key_words();
         words.extend(self.channels.as_ref().map(|_| b"resetchannels".to_vec()));
@@ -285,7 +285,8 @@ impl Selector {
         words.join(&b' ')
     }
 
-    /// A selector that permits nothing but what both do. Patterns are compared as texts, so it may permit less.
+    /// Returns a selector that permits at most what both permit. Patterns are compared literally, so the result may be stricter
+    /// than the true intersection.
     pub fn intersection(&self, other: &Selector) -> Selector {
         let patterns = |mine: &Vec<Pattern>, theirs: &Vec<Pattern>| {
             let common = |pattern: &Pattern| {
@@ -309,7 +310,7 @@ impl Selector {
     }
 }
 
-/// The intersection of two sets, where none stands for everything.
+/// Intersects two sets, where `None` is the universal set.
 pub(super) fn narrower<T: Clone>(
     one: &Option<T>,
     other: &Option<T>,
@@ -348,13 +349,14 @@ fn check_keys(patterns: &[Pattern], call: &Call) -> Result<(), usize> {
         .map_or(Ok(()), |(_, at)| Err(at))
 }
 
-/// The error is the position of the argument that names a database which is not permitted, or 0 if none names it.
+/// Checks access to databases. The error is the position of the argument that names the denied database, or 0 if the database is
+/// implicit.
 fn check_databases(
     permitted: &BTreeSet<i64>,
     call: &Call,
     current: Option<Db>,
 ) -> Result<(), usize> {
-    // What is no number the command itself refuses.
+    // Non-numeric arguments are left for the command to reject.
     let refused = |at: &usize| parse_i64(call.arg(*at)).is_some_and(|db| !permitted.contains(&db));
     let at = match call.spec.reach {
         _ if current.is_some_and(|db| !permitted.contains(&db.0.into())) => Some(0),

@@ -1,4 +1,5 @@
-//! The rights of clients on `sentinel-port`. They are no user's, so no login there reaches a key.
+//! The fixed rights of clients on `sentinel-port`. They are independent of ACL users, so no login on that port gives access to
+//! keys.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::commands::core::denial::{Denial, DenialReason};
 use crate::commands::core::session::DEFAULT_USER;
 use crate::commands::{Call, Session};
 
-/// What they may call besides `SENTINEL`.
+/// The commands allowed on `sentinel-port` besides `SENTINEL`.
 const COMMANDS: &[&str] = &[
     "auth",
     "client|getname",
@@ -40,21 +41,21 @@ impl Rights for SentinelRights {
         }
     }
 
-    /// Their inboxes get nothing that is published.
+    /// Allows every channel, because Sentinel clients never receive messages from `PUBLISH`.
     fn has_channel(&self, _: &[u8], _: bool) -> bool {
         true
     }
 }
 
 impl Session {
-    /// Makes a new session one of `sentinel-port`, for good.
+    /// Permanently restricts a new session to the rights of `sentinel-port`.
     pub fn become_sentinel(&mut self, has_password: bool) {
         self.is_sentinel = true;
         self.authenticated = !has_password;
         self.login.restricted = Some(Arc::new(SentinelRights));
     }
 
-    /// Logs a session of `sentinel-port` in, if this is the password that is set, or none is.
+    /// Authenticates a session on `sentinel-port` if the password matches or none is configured.
     pub fn log_in_as_sentinel(
         &mut self,
         user: &[u8],

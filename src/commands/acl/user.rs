@@ -17,14 +17,14 @@ use crate::resp::{Reply, inline};
 pub struct User {
     enabled: bool,
     sanitizes: bool,
-    /// None: any password will do (`nopass`).
+    /// `None` accepts any password (`nopass`).
     passwords: Option<Vec<PasswordHash>>,
     root: Selector,
     selectors: Vec<Selector>,
 }
 
 impl User {
-    /// A user that is off and may do nothing. `all_channels` is what `acl-pubsub-default` says.
+    /// Creates a disabled user without permitted commands. `all_channels` comes from `acl-pubsub-default`.
     pub fn new(all_channels: bool) -> User {
         let root = Selector::new(all_channels);
         User {
@@ -36,7 +36,7 @@ impl User {
         }
     }
 
-    /// The user `default` before anybody has changed it.
+    /// Returns the initial state of the user `default`.
     pub fn unrestricted() -> User {
         User {
             enabled: true,
@@ -47,7 +47,7 @@ impl User {
         }
     }
 
-    /// This user after some rules.
+    /// Returns the user with the given ACL rules applied.
     pub fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
         for rule in rules_of(words)? {
             self.apply(&rule, all_channels)
@@ -56,7 +56,7 @@ impl User {
         Ok(self)
     }
 
-    /// This user with one password only, or with `nopass`.
+    /// Replaces all passwords with `password`; `None` sets `nopass`.
     pub fn with_password(self, password: Option<PasswordHash>) -> User {
         User {
             passwords: password.map(|hash| vec![hash]),
@@ -122,12 +122,11 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    /// Whether it is `on`.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Whether it has `nopass`.
+    /// Returns whether the user has `nopass`.
     pub fn has_no_password(&self) -> bool {
         self.passwords.is_none()
     }
@@ -140,18 +139,18 @@ impl User {
         self.has_no_password() | bool::from(found)
     }
 
-    /// Whether there is nothing to be checked.
+    /// Returns whether the user is unrestricted, so that permission checks can be skipped.
     pub fn may_do_everything(&self) -> bool {
         self.all().any(Selector::is_everything)
     }
 
-    /// Whether it may be subscribed to a channel, or to a pattern.
+    /// Returns whether the user may subscribe to a channel or pattern.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         self.all()
             .any(|selector| selector.has_channel(name, is_pattern))
     }
 
-    /// Whether it may make a call in a database.
+    /// Checks that the user may run `call` in `db`.
     pub fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {
         if Needs::of(call.spec).is_some_and(|needs| self.root.clearly_permits(call, needs, db)) {
             return Ok(());
@@ -175,7 +174,7 @@ impl User {
         Err(nearest)
     }
 
-    /// A user with no right and no password but those that both have.
+    /// Returns a user with only the rights and passwords that both users have.
     pub fn intersection(&self, other: &User) -> User {
         fn common<T: Clone + PartialEq>(mine: &[T], theirs: &[T]) -> Vec<T> {
             mine.iter()
@@ -226,7 +225,7 @@ impl User {
             .join(&b' ')
     }
 
-    /// Its line in `ACL LIST` and in an ACL file.
+    /// Returns the user's line for `ACL LIST` and the ACL file.
     pub fn line(&self, name: &[u8]) -> Vec<u8> {
         let mut words = vec![
             b"user".to_vec(),
@@ -242,8 +241,8 @@ impl User {
         words.join(&b' ')
     }
 
-    /// As nodes store and send it: a line of flags and passwords, then one for each selector. Unlike [`User::line`] it
-    /// gives no meaning to quotes and parentheses, which patterns may contain.
+    /// Encodes the user for storage and replication: one line of flags and passwords, then one line per selector. Unlike in
+    /// [`User::line`], quotes and parentheses are not special, because patterns may contain them.
     pub fn encode(&self) -> Bytes {
         std::iter::once(self.login_text())
             .chain(self.all().map(Selector::text))
@@ -252,7 +251,7 @@ impl User {
             .into()
     }
 
-    /// Reads what [`User::encode`] wrote, also in a later version that has more commands.
+    /// Decodes the output of [`User::encode`], tolerating commands that only a later version knows.
     pub fn decode(text: &[u8]) -> Result<User, RuleError> {
         let mut lines = text
             .split(|byte| *byte == b'\n')
@@ -267,7 +266,7 @@ impl User {
             let mut selector = Selector::new(false);
             for rule in rules {
                 match (selector.apply(rule), rule) {
-                    // A category that is unknown here may take away commands that are known.
+                    // Keep unknown names, but fail on revoking an unknown category: it may include known commands.
                     (Err(RuleError::Unknown), [sign, name @ ..]) if !rule.starts_with(b"-@") => {
                         selector.commands.note(*sign == b'+', name.to_vec());
                     }

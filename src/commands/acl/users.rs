@@ -1,6 +1,6 @@
 //! All users as this node knows them: the cluster's [`UserRecord`]s, and the node's own `requirepass`.
 //!
-//! Deliberately absent: disks and peers. Changes are noted here, and `server::users` stores and sends them.
+//! This module does no I/O. It records changes, and `server::users` stores and replicates them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
 /// Users by their names, as a file declares them.
 pub type Declared = BTreeMap<Bytes, User>;
 
-/// A user, and how often one of its name was removed before it.
+/// A user, and how many times a user of that name has been deleted.
 pub type Account = (Arc<User>, u64);
 
 /// The ACL users that this node knows.
 pub struct Users {
-    /// Names this process' writes. Random, so that a node that lost its disk repeats no version.
+    /// The actor id for this process' writes. It is random, so that a node that lost its disk cannot reuse a version.
     actor: u64,
-    /// Grows with every change: a connection looks its user up only then.
+    /// Incremented on every change. Connections reload their user only when this value changes.
     generation: AtomicU64,
     table: Mutex<Table>,
 }
@@ -37,7 +37,7 @@ struct Table {
     records: BTreeMap<Bytes, UserRecord>,
     /// The users that result from the records. Always includes `default`.
     accounts: BTreeMap<Bytes, Account>,
-    /// The password of `default` on this node, as long as the cluster gives it none.
+    /// The local password of `default`, used while its replicated record has no password.
     requirepass: Option<PasswordHash>,
     /// The exclusive or of the hashes of all records.
     digest: u128,
@@ -78,12 +78,11 @@ impl Users {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Has all connections look their user up again.
+    /// Makes all connections reload their user.
     fn touch(&self) {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// The user of a name.
     pub fn get(&self, name: &[u8]) -> Option<Account> {
         self.table.lock().accounts.get(name).cloned()
     }
@@ -98,18 +97,18 @@ impl Users {
             .collect()
     }
 
-    /// Whether a new connection is `default` without a login.
+    /// Returns whether new connections are logged in as `default` automatically.
     pub fn is_open(&self) -> bool {
         self.get(DEFAULT)
             .is_some_and(|(user, _)| user.is_enabled() && user.has_no_password())
     }
 
-    /// Whether the cluster has a record of this name, be it a tombstone.
+    /// Returns whether a record or tombstone exists for `name`.
     pub fn has_record(&self, name: &[u8]) -> bool {
         self.table.lock().records.contains_key(name)
     }
 
-    /// Changes a user, or makes one. No merge comes between reading and writing it.
+    /// Updates or creates a user, atomically with respect to merges.
     pub fn update<E>(
         &self,
         name: &[u8],
@@ -124,12 +123,12 @@ impl Users {
         Ok(())
     }
 
-    /// Makes a user exactly this one.
+    /// Creates or overwrites a user.
     pub fn put(&self, name: &[u8], user: &User) {
         self.write(&mut self.table.lock(), name, Some(user));
     }
 
-    /// Removes a user; says whether there was one. `default` becomes what it was at first.
+    /// Removes a user and returns whether it existed. `default` is reset to its initial state instead.
     pub fn remove(&self, name: &[u8]) -> bool {
         let mut table = self.table.lock();
         let exists = table.accounts.contains_key(name) && table.records.contains_key(name);
@@ -143,7 +142,7 @@ impl Users {
         exists
     }
 
-    /// Takes a new `requirepass`. If the cluster gives `default` its passwords, it replaces those.
+    /// Sets `requirepass`. Also replaces the replicated passwords of `default`, if it has any.
     pub fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;
@@ -178,10 +177,10 @@ impl Users {
         changed
     }
 
-    /// Takes in the records of a backup's files. With `replace`, each of their users becomes what it was.
+    /// Restores user records from a backup. With `replace`, they overwrite the current users.
     ///
-    /// Otherwise they merge as a peer's would, which undoes no later change. That spares `default` and unrelated users of
-    /// the same name: a merge would lock their clients out.
+    /// Without `replace`, the records merge like a peer's, which preserves later changes. `default` and unrelated users of the
+    /// same name are skipped, because a merge would lock their clients out.
     pub fn restore(&self, records: &[UserRecord], replace: bool) -> RestoredNames {
         let mut saved = BTreeMap::new();
         for record in records {
@@ -217,7 +216,7 @@ impl Users {
         restored
     }
 
-    /// Equal on two nodes that have the same records; 0 where there are none.
+    /// Returns a hash of all records for comparison between nodes; 0 if there are none.
     pub fn digest(&self) -> u128 {
         self.table.lock().digest
     }
@@ -227,7 +226,6 @@ impl Users {
         self.table.lock().bytes
     }
 
-    /// All records.
     pub fn records(&self) -> Vec<UserRecord> {
         self.table.lock().records.values().cloned().collect()
     }
@@ -241,7 +239,7 @@ impl Users {
             .collect()
     }
 
-    /// Hands `store` the records that changed since it last succeeded, or `all`. Calls do not overtake each other.
+    /// Passes `store` the records changed since its last success, or every record if `all` is set. Calls are serialized.
     pub fn store<T, E>(
         &self,
         all: bool,

@@ -1,4 +1,4 @@
-//! Integers of any width within a string: BITFIELD. Their first bit is the highest, they begin at any bit.
+//! `BITFIELD`: integers of any width at any bit offset in a string, most significant bit first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +13,7 @@ use crate::resp::Reply;
 
 const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
 
-/// How wide an integer is, and whether its first bit is a sign.
+/// An integer's width and signedness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Width {
     signed: bool,
@@ -21,7 +21,7 @@ struct Width {
 }
 
 impl Width {
-    /// `i1` to `i64`, `u1` to `u63`.
+    /// Parses `i1` to `i64` and `u1` to `u63`.
     fn parse(arg: &[u8]) -> Result<Width, CommandError> {
         let (signed, most) = match arg.first() {
             Some(b'i') => (true, 64),
@@ -56,7 +56,7 @@ impl Width {
         }
     }
 
-    /// The integer whose lowest bits these are.
+    /// Truncates `number` to this width, wrapping on overflow.
     fn wrap(self, number: i128) -> i128 {
         let low = number & ((1 << self.bits) - 1);
         if low > self.most() {
@@ -71,7 +71,7 @@ impl Width {
     }
 }
 
-/// How a result is handled that does not fit the integer's width.
+/// How to handle a result that does not fit the integer's width.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -107,7 +107,7 @@ impl Overflow {
     }
 }
 
-/// What is done to an integer.
+/// The operation on a bit field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Deed {
     Get,
@@ -115,7 +115,7 @@ enum Deed {
     Add(i64, Overflow),
 }
 
-/// One step of a BITFIELD.
+/// One `GET`, `SET` or `INCRBY` clause of `BITFIELD`.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     width: Width,
@@ -125,7 +125,6 @@ struct Step {
 }
 
 impl Step {
-    /// All steps that `args` spell.
     fn parse_all(mut args: Cursor) -> Result<Vec<Step>, CommandError> {
         let mut steps = Vec::new();
         let mut overflow = Overflow::Wrap;
@@ -154,12 +153,12 @@ impl Step {
         Ok(steps)
     }
 
-    /// The bytes that the integer reaches into.
+    /// Returns the byte range that the integer overlaps.
     fn bytes(&self) -> Range<usize> {
         (self.at / 8) as usize..(self.at + u64::from(self.width.bits)).div_ceil(8) as usize
     }
 
-    /// This step on those bytes alone.
+    /// Returns this operation with its offset relative to the first byte that it touches.
     fn within_bytes(self) -> Step {
         Step {
             at: self.at % 8,
@@ -190,14 +189,14 @@ impl Step {
         }
     }
 
-    /// Changes the integer, and says what it was (SET) or is (INCRBY); nothing if it did not fit and was left alone.
+    /// Applies the operation. Returns the old value for `SET`, the new value for `INCRBY`, or nil on overflow with `FAIL`.
     fn run(&self, text: &mut [u8]) -> Reply {
         let old = self.read(text);
         let (new, overflow) = match self.deed {
             Deed::Get => return int_reply(old),
-            // Without a sign it is the number with these bits, as Redis has it: -1 is the greatest of all.
+            // As in Redis, the value is reinterpreted as unsigned, so -1 is the maximum.
             Deed::Set(new, overflow) if !self.width.signed => (i128::from(new as u64), overflow),
-            // Redis takes what lies further below than 64 bits can say for too great.
+            // Redis saturates to the maximum if `max - value` overflows 64 bits.
             Deed::Set(new, Overflow::Saturate) if self.width.is_too_far_below(new) => {
                 (self.width.most(), Overflow::Saturate)
             }
@@ -216,7 +215,7 @@ impl Step {
     }
 }
 
-/// The bit at which an integer begins: as given, or so many integers behind the first if it is given with a `#`.
+/// Parses a bit offset. With a `#` prefix, the number is multiplied by the integer's width.
 fn start(arg: &[u8], width: Width) -> Result<u64, CommandError> {
     match arg.strip_prefix(b"#") {
         Some(arg) => offset(arg, width.bits.into()),
@@ -228,7 +227,7 @@ pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {
     let (key, steps) = (call.arg(1), Step::parse_all(call.cursor(2))?);
     let old = draft.string(key)?.unwrap_or_default();
     let (replies, changed) = run_all(&steps, draft, &old)?;
-    // What is as it was makes no new version.
+    // An unchanged value gets no new version.
     if !changed.is_empty() {
         let writes = changed
             .into_iter()
@@ -247,7 +246,7 @@ pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
     Ok(run_all(&steps, view, &text)?.0)
 }
 
-/// The replies of steps, and the bytes that they change or add. Reads only the bytes that they reach into.
+/// Runs the operations, reading only the bytes that they touch. Returns the replies and the changed or added bytes.
 fn run_all(
     steps: &[Step],
     reader: &mut impl ReadText,
@@ -289,7 +288,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_and_nothing_beside_it_changes(
+        fn bit_field_write_reads_back_and_preserves_adjacent_bits(
             width in width(),
             at in 0u64..70,
             new: i64,
@@ -306,7 +305,7 @@ mod tests {
         }
 
         #[test]
-        fn what_fits_is_left_alone_and_the_rest_comes_to_lie_between_the_ends(width in width(), a: i64, b: i64) {
+        fn overflow_modes_affect_only_out_of_range_values(width in width(), a: i64, b: i64) {
             let sum = i128::from(a) + i128::from(b);
             let fits = (width.least()..=width.most()).contains(&sum);
             prop_assert_eq!(Overflow::Fail.fit(sum, width), fits.then_some(sum));

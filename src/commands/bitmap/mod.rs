@@ -1,7 +1,7 @@
-//! The bitmap family: strings as rows of bits, the first bit of a byte its highest.
+//! Bitmap commands, which treat strings as bit arrays, most significant bit first.
 //!
-//! A bitmap is a string, so concurrent changes become siblings. Bits set on two sides are not
-//! merged; Redis' own active-active replication does not merge them either.
+//! A bitmap is a string, so concurrent changes become siblings and their bits are not merged. Redis' active-active replication
+//! does not merge them either.
 
 mod field;
 mod range;
@@ -26,7 +26,6 @@ use crate::model::text::{load_open, parts_of};
 use crate::model::{Draft, ReadText, Ttl, View};
 use crate::resp::Reply;
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("SETBIT", "key offset value", setbit)
         .doc(
@@ -103,7 +102,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 const BAD_OFFSET: &str = "ERR bit offset is not an integer or out of range";
 const BAD_BIT: &str = "ERR bit is not an integer or out of range";
 
-/// The number of a bit that a string may have.
+/// Parses a bit offset, multiplies it by `times`, and checks it against the maximum string length.
 fn offset(arg: &[u8], times: u64) -> Result<u64, CommandError> {
     let number = parse_i64(arg)
         .and_then(|number| u64::try_from(number).ok())
@@ -130,7 +129,7 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
     let (at, mask) = place(at);
     let byte = draft.read_part(&old, at..at + 1)?.first().copied();
     let was = byte.map(|byte| byte & mask != 0);
-    // A bit that is as it is to be makes no new version, unless the string has yet to grow to it.
+    // Write a new version only if the bit changes or the string must grow.
     if was != Some(set) {
         let byte = byte.unwrap_or(0);
         let byte = if set { byte | mask } else { byte & !mask };
@@ -155,7 +154,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
         [] => Span::whole(text.len()),
         [_, _] | [_, _, _] => {
             let (start, end) = (args.expect_int()?, args.expect_int()?);
-            // Looked at before the word that follows, as Redis does.
+            // Redis checks the range before it parses `BYTE` or `BIT`.
             if start < 0 && end < 0 && start > end {
                 return Ok(Reply::Int(0));
             }
@@ -173,7 +172,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Int(count as i64))
 }
 
-/// What positions are counted in: bytes, unless told otherwise.
+/// Parses `BYTE` (the default) or `BIT`.
 fn unit(args: &mut Cursor) -> Result<Unit, CommandError> {
     let unit = if args.take("BIT") {
         Unit::Bit
@@ -192,7 +191,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
         1 => true,
         _ => return Err("ERR The bit argument must be 1 or 0.".into()),
     };
-    // What is not there is an endless row of zeros.
+    // A missing key counts as an infinite run of zeros.
     let Some(text) = view.string(call.arg(1))? else {
         return Ok(Reply::Int(if set { -1 } else { 0 }));
     };
@@ -217,7 +216,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
             return Ok(Reply::Int(found as i64));
         }
     }
-    // Zeros go on behind a string of ones, unless the client named its end.
+    // Without an explicit end, the string counts as padded with zeros.
     let behind = (!set && end.is_none()).then_some(text.len() as i64 * 8);
     Ok(Reply::Int(behind.unwrap_or(-1)))
 }
@@ -225,21 +224,17 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
 /// A bitwise operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Bits that all have.
     And,
-    /// Bits that any has.
     Or,
-    /// Bits that an odd number of them have.
     Xor,
-    /// Bits that the one has not.
     Not,
-    /// Bits that only the first has.
+    /// Bits set only in the first source.
     Diff,
-    /// Bits that another has, and the first has not.
+    /// Bits clear in the first source and set in any other.
     Diff1,
-    /// Bits that the first and another have.
+    /// Bits set in the first source and in at least one other.
     AndOr,
-    /// Bits that exactly one has.
+    /// Bits set in exactly one source.
     One,
 }
 
@@ -291,7 +286,7 @@ impl Operation {
     }
 }
 
-/// Combines `out` with each of some strings, none of which is longer.
+/// Combines each of `texts` into `out`, which must be at least as long.
 fn fold_into(out: &mut [u8], texts: &[Bytes], combine: impl Fn(u8, u8) -> u8) {
     for text in texts {
         let (shared, rest) = out.split_at_mut(text.len());
@@ -302,10 +297,10 @@ fn fold_into(out: &mut [u8], texts: &[Bytes], combine: impl Fn(u8, u8) -> u8) {
     }
 }
 
-/// Which operation a BITOP asks for.
+/// Parses the operation of `BITOP`.
 ///
 /// # Errors
-/// None of this name, or one that takes another number of sources.
+/// Fails if the operation is unknown or has the wrong number of source keys.
 pub fn operation(call: &Call) -> Result<Operation, CommandError> {
     let operation = Operation::named(call.arg(1)).ok_or(SYNTAX)?;
     match (operation, call.cursor(3).rest().len()) {
@@ -340,7 +335,7 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(len as i64))
 }
 
-/// What an operation makes of open texts, computed a part at a time while it is stored.
+/// The result of `BITOP`, computed chunk by chunk while it is stored.
 struct Combined {
     operation: Operation,
     texts: Vec<Text>,
@@ -374,7 +369,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_operation_on_strings_is_that_on_their_bits(texts in prop::collection::vec(any::<Vec<u8>>(), 1..4)) {
+        fn bitop_matches_a_bit_by_bit_model(texts in prop::collection::vec(any::<Vec<u8>>(), 1..4)) {
             let texts: Vec<Bytes> = texts.into_iter().map(Bytes::from).collect();
             let bit = |text: &[u8], at: u64| text.get(place(at).0).is_some_and(|byte| byte & place(at).1 != 0);
             for operation in [Operation::And, Operation::Or, Operation::Xor] {
@@ -395,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_lies_behind_the_longest_string() {
+    fn bit_offsets_beyond_the_maximum_string_length_are_rejected() {
         assert_eq!(offset(b"4294967295", 1), Ok(u64::from(u32::MAX)));
         for text in [
             "4294967296",

@@ -1,16 +1,15 @@
-//! Runs of bits within a string, given by their ends as Redis takes them: both included, negative ones counted from the
-//! end, in bytes or in bits.
+//! Bit ranges within a string. As in Redis, bounds are inclusive, in bytes or bits, and count from the end if negative.
 
 use std::ops::Range;
 
-/// What positions are counted in.
+/// The unit of a range's bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
     Byte,
     Bit,
 }
 
-/// Bits from `first` to before `after`; at least one.
+/// The non-empty bit range `first..after`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Span {
     first: u64,
@@ -18,13 +17,13 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// All bits of so many bytes, if there are any.
+    /// Returns the range of all bits in `len` bytes, or `None` if `len` is 0.
     pub(super) fn whole(len: usize) -> Option<Span> {
         let after = len as u64 * 8;
         (after > 0).then_some(Span { first: 0, after })
     }
 
-    /// The bits of `len` bytes from `start` to `end`, to its last one where there is no `end`; none if that is none.
+    /// Resolves `start..=end` in a string of `len` bytes; `end` defaults to the last position. Returns `None` for an empty range.
     pub(super) fn of(len: usize, start: i64, end: Option<i64>, unit: Unit) -> Option<Span> {
         let bits = if unit == Unit::Byte { 8 } else { 1 };
         let len = len as i64 * 8 / bits;
@@ -43,25 +42,25 @@ impl Span {
         })
     }
 
-    /// The bytes that it reaches into.
+    /// Returns the bytes that the range overlaps.
     pub(super) fn bytes(self) -> Range<usize> {
         (self.first / 8) as usize..self.after.div_ceil(8) as usize
     }
 
-    /// How many of its bits are set in `part`, which are some of its bytes from `from` on.
+    /// Counts the range's set bits in `part`, a chunk of the string at byte offset `from`.
     pub(super) fn count(self, from: usize, part: &[u8]) -> u64 {
         let (words, rest) = part.as_chunks::<8>();
         let words = words.iter().map(|word| u64::from_ne_bytes(*word));
         let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
         let all: u64 = all.map(|word| u64::from(word.count_ones())).sum();
-        // Only the first and the last byte can have bits that are not meant.
+        // Only the first and last byte can have bits outside the range.
         let ends = (0..part.len()).step_by(part.len().saturating_sub(1).max(1));
         let unmeant = |at: usize| (part[at] & !self.mask((from + at) as u64)).count_ones();
         let unmeant: u32 = ends.map(unmeant).sum();
         all - u64::from(unmeant)
     }
 
-    /// The first of its bits in such a part that is set, or clear.
+    /// Finds the range's first bit equal to `set` in `part`, a chunk of the string at byte offset `from`.
     pub(super) fn find(self, from: usize, part: &[u8], set: bool) -> Option<u64> {
         let wanted = |byte: u8, mask: u8| if set { byte & mask } else { !byte & mask };
         let skipped = part.iter().position(|byte| wanted(*byte, 0xff) != 0)?;
@@ -71,12 +70,12 @@ impl Span {
             .map(|(at, wanted)| at * 8 + u64::from(wanted.leading_zeros()))
     }
 
-    /// The bytes of a part: where each stands, what it is, and which of its bits are meant.
+    /// Yields each byte of `part` as (offset, value, mask of the bits in the range).
     fn masked(self, from: usize, part: &[u8]) -> impl Iterator<Item = (u64, u8, u8)> {
         (0..part.len()).map(move |at| ((from + at) as u64, part[at], self.mask((from + at) as u64)))
     }
 
-    /// Which bits of the byte `at` belong to it.
+    /// Returns the mask of the bits of byte `at` that are in the range.
     fn mask(self, at: u64) -> u8 {
         let before = self.first.saturating_sub(at * 8).min(8);
         let behind = (at * 8 + 8).saturating_sub(self.after).min(8);
@@ -92,7 +91,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counting_and_finding_look_at_each_bit_between_the_ends(
+        fn range_count_and_find_match_a_bit_by_bit_model(
             text in prop::collection::vec(any::<u8>(), 0..6),
             start in -60i64..60,
             end in prop::option::of(-60i64..60),
@@ -118,7 +117,7 @@ mod tests {
         }
 
         #[test]
-        fn the_ends_of_the_numbers_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
+        fn extreme_range_bounds_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
             for unit in [Unit::Byte, Unit::Bit] {
                 if let Some(span) = Span::of(text.len(), start, Some(end), unit) {
                     prop_assert!(span.count(span.bytes().start, &text[span.bytes()]) <= text.len() as u64 * 8);

@@ -6,8 +6,8 @@
 //! 1 layer number   a block of its bits; siblings are ORed, and an absent block is all zeros
 //! ```
 //!
-//! A layer is named by its place and its parameters. Two sides that create equal layers share them; layers that differ are
-//! both kept, and an item is looked for in all. So no merge causes a false negative.
+//! A layer (sub-filter) is identified by its index and parameters. Identical layers created concurrently merge into one. Layers
+//! that differ are both kept, and lookups check all of them, so no merge causes a false negative.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use crate::rdb::write::EncodedValue;
 /// An addition rewrites one block for each hash, so blocks are small. Part of the stored format.
 pub(super) const BLOCK_BYTES: usize = 256;
 
-/// The first byte in the names of blocks.
+/// The row name prefix of bit blocks.
 pub(super) const BLOCKS: &[u8] = &[1];
 
 const ID_BYTES: usize = 16;
@@ -32,7 +32,7 @@ pub(super) type Block = [u8; BLOCK_BYTES];
 
 #[derive(Clone)]
 pub(super) struct Layer {
-    /// Place, capacity and a hash of the parameters: of concurrent layers the largest sorts last, and takes new items.
+    /// Index, capacity and parameter hash. Among concurrently created layers, the largest sorts last and receives new items.
     id: [u8; ID_BYTES],
     pub scaling: BloomScaling,
     pub shape: BloomLayer,
@@ -81,7 +81,7 @@ impl Layer {
     }
 }
 
-/// Takes the next of the rows that precede the blocks.
+/// Decodes the next metadata row (a layer's parameters or item count) into `layers`.
 pub(super) fn read_layer(layers: &mut Vec<Layer>, row: &Element, now: u64) -> Result<(), Fault> {
     if let Some(Ok(id)) = row.name.get(1..).map(<[u8; ID_BYTES]>::try_from) {
         let layer = BloomHeader::decode(&row.text(now)).and_then(|header| {
@@ -120,7 +120,7 @@ pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8])
     Some(())
 }
 
-/// Makes an RDB value of a filter's rows, which it takes in order.
+/// Encodes a filter's rows, supplied in order, as an RDB value.
 #[derive(Default)]
 pub(in crate::commands) struct BloomEncoder {
     layers: Vec<Layer>,
@@ -141,7 +141,7 @@ impl BloomEncoder {
         }
         read_layer(&mut self.layers, row, now)?;
         if let Some(layer) = self.layers.get(self.arrays.len()) {
-            // A few rows can stand for gigabytes of zeros, which are then copied once.
+            // A sparse filter can expand to gigabytes, which are copied once more, so check the available memory.
             let (mut array, bytes) = (Vec::new(), layer.shape.bytes as usize);
             self.bytes += bytes;
             HEADROOM.check(self.bytes + bytes)?;
@@ -154,7 +154,7 @@ impl BloomEncoder {
         Ok(())
     }
 
-    /// None if the rows describe no layer.
+    /// Returns `None` if the filter has no layer.
     pub fn finish(self) -> Option<EncodedValue> {
         Some(EncodedValue::bloom(
             &header_of(&self.layers)?,

@@ -31,7 +31,6 @@ const NUMBERS: &[(&str, ArgumentKind)] = &[
     ("expansion", ArgumentKind::Integer),
 ];
 
-/// The family's commands.
 pub static TABLE: &[Spec] = &[
     write("BF.ADD", "key item", add).doc(
         "Adds an item to a Bloom filter, which it creates if need be.",
@@ -98,7 +97,7 @@ const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
         .flags(Flags::FAST)
 }
 
-/// As in Redis, these have no events of their own.
+/// Declares a Bloom filter write. As in Redis, it has no keyspace event of its own.
 const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Bloom, Handler::Write(run))
         .keys(Keys::FIRST)
@@ -112,7 +111,6 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 const CAPACITIES: RangeInclusive<i64> = 1..=1 << 30;
 const EXPANSIONS: RangeInclusive<i64> = 0..=32768;
 
-/// What a new filter is made with.
 #[derive(Clone, Copy)]
 struct Parameters {
     error: f64,
@@ -131,7 +129,8 @@ const DEFAULTS: Parameters = Parameters {
 impl Parameters {
     fn header(self) -> Result<BloomHeader, CommandError> {
         let is_fixed = self.is_fixed || self.expansion == 0;
-        // Redis caps the rate. The halves of all layers add up to it.
+        // Redis caps the error rate. Each layer of a scaling filter halves the rate, so that the sum stays within the requested
+        // one.
         let error = self.error.min(0.25) / if is_fixed { 1.0 } else { 2.0 };
         let layer =
             BloomLayer::new(self.capacity as u64, error).ok_or("ERR could not create filter")?;
@@ -201,7 +200,7 @@ fn insert(call: &Call, draft: &mut Draft) -> Answer {
     let (mut parameters, mut may_create, mut rest) = (DEFAULTS, true, call.cursor(2));
     let mut next = || rest.next_arg().ok_or_else(|| wrong_arity(call.spec.name));
     loop {
-        // Redis reads only the letters that tell the options apart, and its logs repeat what clients sent.
+        // Redis checks only the letters that distinguish the options, so its AOF files can contain such abbreviations.
         match next()?.to_ascii_uppercase()[..] {
             [b'I', ..] => break,
             [b'E', b'R', ..] => {
@@ -296,7 +295,7 @@ fn card(call: &Call, view: &mut View) -> Answer {
 }
 
 fn info(call: &Call, view: &mut View) -> Answer {
-    // What Redis' structures add to the bits.
+    // The overhead of Redis' structures, included in the reported size.
     const FILTER_BYTES: u64 = 32;
     const LAYER_BYTES: u64 = 64;
     if call.args.len() > 3 {
@@ -367,7 +366,7 @@ fn debug(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::array(lines.into_iter().map(Reply::bulk)))
 }
 
-/// C's `%g`, for a rate.
+/// Formats an error rate like C's `%g`.
 fn six_digits(rate: f64) -> String {
     let rounded: f64 = format!("{rate:.5e}").parse().unwrap_or(rate);
     match format!("{rounded:e}").split_once("e-") {
@@ -398,7 +397,7 @@ fn load_chunk(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Writes the items of a payload to an absent key.
+/// Restores a Bloom filter from a `DUMP` payload. The key must not exist.
 pub(super) fn restore_filter(
     draft: &mut Draft,
     key: &[u8],

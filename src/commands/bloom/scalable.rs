@@ -1,4 +1,4 @@
-//! A scalable Bloom filter over its rows, with RedisBloom's hashes and sizes.
+//! A scalable Bloom filter stored in rows, with RedisBloom's hash functions and sizes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use crate::rdb::bloom::{BloomHeader, BloomLayer};
 pub(super) const NOT_FOUND: &str = "ERR not found";
 pub(super) const BAD_CHUNK: &str = "ERR received bad data";
 
-/// Most bytes of a reply to `BF.SCANDUMP`, as in Redis.
+/// Maximum size of a `BF.SCANDUMP` reply, as in Redis.
 const CHUNK_BYTES: usize = 16 << 20;
 
 /// The index of a layer, and the number of a block in it.
@@ -33,7 +33,7 @@ pub(super) enum Insertion {
     CannotGrow,
 }
 
-/// A filter for the length of one command. It has no layers if the key is absent.
+/// A filter opened for one command. It has no layers if the key does not exist.
 pub(super) struct Filter<'a, L> {
     reader: &'a mut L,
     key: &'a [u8],
@@ -41,7 +41,7 @@ pub(super) struct Filter<'a, L> {
     layers: Vec<Layer>,
     blocks: BTreeMap<BlockId, Block>,
     changed_blocks: BTreeSet<BlockId>,
-    /// Each with its number of new items.
+    /// Maps the index of each changed layer to its number of new items.
     changed_layers: BTreeMap<usize, i64>,
     growth: Growth,
 }
@@ -91,7 +91,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         Ok(self.find(hash(item))?.is_some())
     }
 
-    /// The bits from an offset in all layers on; none at the end.
+    /// Returns the chunk at `offset` in the concatenated layers, or `None` at the end.
     pub fn chunk(&mut self, offset: u64) -> Result<Option<Bytes>, Fault> {
         let Some(((at, start), held)) = self.locate(offset).zip(self.held) else {
             return Ok(None);
@@ -115,7 +115,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         Ok(Some(Bytes::from(bits).slice(start % BLOCK_BYTES..)))
     }
 
-    /// The layer at an offset in all layers, and the offset in it.
+    /// Converts an offset in the concatenated layers to (layer index, offset in that layer).
     fn locate(&self, mut offset: u64) -> Option<(usize, usize)> {
         for (at, layer) in self.layers.iter().enumerate() {
             if offset < layer.shape.bytes {
@@ -175,7 +175,7 @@ impl Filter<'_, Draft<'_>> {
         Ok(())
     }
 
-    /// Also bits that are set already are written, or a concurrent deletion of the key would take them from this item.
+    /// Inserts an item. Rewrites even the bits that are already set, so that the item survives a concurrent deletion of the key.
     pub fn insert(&mut self, item: &[u8]) -> Result<Insertion, CommandError> {
         let hash = hash(item);
         let found = self.find(hash)?;
@@ -214,7 +214,7 @@ impl Filter<'_, Draft<'_>> {
         Layer::after(Some(last), last.scaling, shape).filter(|_| shape.bytes <= room)
     }
 
-    /// Takes a reply of `BF.SCANDUMP`, whose cursor is one more than the offset of its end.
+    /// Loads a `BF.SCANDUMP` chunk. `cursor` is the chunk's end offset plus one.
     pub fn load(&mut self, cursor: u64, mut data: &[u8]) -> Result<(), CommandError> {
         match (self.exists(), cursor) {
             (false, 1) => return self.create(&BloomHeader::decode(data).ok_or(BAD_CHUNK)?),
@@ -242,7 +242,7 @@ impl Filter<'_, Draft<'_>> {
         Ok(())
     }
 
-    /// Writes the changes. A layer's parameters go with its bits, so that both outlive a concurrent deletion.
+    /// Writes the changes. A layer's parameters are rewritten with its bits, so that both survive a concurrent deletion.
     pub fn save(mut self) -> Result<(), CommandError> {
         check_members(self.reader)?;
         for (at, added) in std::mem::take(&mut self.changed_layers) {

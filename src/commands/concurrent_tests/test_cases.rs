@@ -1,6 +1,6 @@
-//! Pairs of concurrent commands, and the answers after both sides have merged.
+//! Pairs of concurrent commands, and the expected replies after the replicas merge.
 
-/// What both sides know, what each does, what is asked afterwards and answered.
+/// Setup commands, one command for each replica, a query after the merge, and its expected reply.
 type Case = (
     &'static [&'static str],
     &'static str,
@@ -467,7 +467,7 @@ pub(super) const CASES: &[Case] = &[
     ),
 ];
 
-/// All of a sorted set.
+/// Reads the whole sorted set.
 pub(super) const Z: &str = "ZRANGE z 0 -1 WITHSCORES";
 const RANKED: &str = "ZADD z 1 b 2 c 3 d 4 e 5 f 6 g";
 

@@ -1,43 +1,41 @@
-//! How a command runs when its keys lie in several partitions and it cannot be a step.
+//! The fallback for a command whose keys span partitions and that cannot run as one atomic step.
 
 use crate::base::kind::Kind;
 
-/// What becomes of a command whose keys lie in several partitions.
+/// How a command runs when its keys span partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Across {
-    /// Each partition answers for its own keys, and the answers are put together.
+    /// Each partition runs the command for its own keys, and the replies are combined.
     Split(Combine),
-    /// The coordinator of the first key gathers the other keys' images, runs the command, and sends what it writes to
-    /// the others' coordinators. Not atomic across partitions.
+    /// The first key's coordinator fetches copies of the other keys, runs the command, and sends the writes to their
+    /// coordinators. Not atomic across partitions.
     Gather,
 }
 
-/// How the answers of a split command become one.
+/// How the per-partition replies of a split command are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Combine {
     /// Integers are added.
     Sum,
     /// Arrays with one element per key are put in the order of the keys.
     Interleave,
-    /// `OK` if all say so, else the first that does not.
+    /// `OK` if all replies are `OK`, otherwise the first other reply.
     AllOk,
 }
 
 /// An operation that combines several sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// The intersection.
     Inter,
-    /// The union.
     Union,
     /// The members of the first set that are in no other.
     Diff,
 }
 
-/// The single-key commands that make up a command which is [`Across::Gather`].
+/// How an [`Across::Gather`] command is broken down into single-key commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyByKey {
-    /// It has one key, is split, or does not run over rows.
+    /// Not applicable: the command has one key, is split by partition, or does not access rows.
     None,
     /// Fetches all keys, and runs the handler over the copies. The default for reads.
     Read,
@@ -53,7 +51,7 @@ pub enum KeyByKey {
     MoveMember,
     /// Combines sets, and stores the result.
     StoreSet(Operation),
-    /// Counts the members that sets, and collections of this kind, have in common.
+    /// Counts the members of an intersection. The inputs are sets or collections of the given type.
     CountCommon(Kind),
     /// Stores members of sorted sets in the first key.
     StoreSorted,
@@ -71,6 +69,6 @@ pub enum KeyByKey {
     MoveElement,
     /// Reads each stream at its own coordinator.
     ReadStreams,
-    /// Tries the keys in order until one has an element. The row must declare `waits`.
+    /// Tries the keys in order until one has an element. The command must declare `waits`.
     FirstOf,
 }

@@ -1,4 +1,4 @@
-//! A connection's part in client-side caching: what `CLIENT TRACKING` and `CLIENT CACHING` have asked for.
+//! Per-connection state for client-side caching, set by `CLIENT TRACKING` and `CLIENT CACHING`.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -13,13 +13,13 @@ pub type WriterId = NonZeroU64;
 /// Which keys a client gets invalidations for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrackingMode {
-    /// All that it reads.
+    /// All keys that the client reads.
     Reads,
-    /// Those that it reads after `CLIENT CACHING YES`.
+    /// Keys read after `CLIENT CACHING YES`.
     OptIn,
-    /// All that it reads, except after `CLIENT CACHING NO`.
+    /// All keys read, except after `CLIENT CACHING NO`.
     OptOut,
-    /// All that begin with one of its prefixes.
+    /// All keys that begin with one of the client's prefixes.
     Broadcast,
 }
 
@@ -30,23 +30,23 @@ pub struct TrackingOptions {
     pub mode: TrackingMode,
     /// Empty unless the mode is broadcast.
     pub prefixes: BTreeSet<Bytes>,
-    /// Whether the client's own changes are left out.
+    /// Whether to suppress invalidations for the client's own writes.
     pub no_loop: bool,
-    /// Random at first: see [`TrackingOptions::writer`].
+    /// The source of [`TrackingOptions::writer`]; starts at a random value.
     pub writer_number: AtomicU64,
     /// The connection that receives the invalidations instead.
     pub redirect: Option<u64>,
-    /// Set once an invalidation has found that connection closed.
+    /// Set when an invalidation finds the `REDIRECT` target closed.
     pub redirect_broken: AtomicBool,
 }
 
 impl TrackingOptions {
-    /// The id that marks the client's own changes now.
+    /// Returns the id that currently tags the client's own writes.
     pub fn writer(&self) -> WriterId {
         WriterId::MIN.saturating_add(self.writer_number.load(Ordering::Relaxed))
     }
 
-    /// Takes a new id, so that changes with the old one count as another client's.
+    /// Switches to a new writer id, so that writes tagged with the old id count as another client's.
     pub fn renew_writer(&self) {
         self.writer_number.fetch_add(1, Ordering::Relaxed);
     }
@@ -66,7 +66,7 @@ pub struct ClientTracking {
 }
 
 impl ClientTracking {
-    /// Whether the keys that the present command reads are to be remembered.
+    /// Returns whether the keys that the current command reads must be tracked.
     pub fn remembers(&self) -> bool {
         match self.options.mode {
             TrackingMode::Reads => true,

@@ -10,21 +10,21 @@ use crate::resp::Reply;
 /// A command as a client sent it. Its number of arguments has been checked.
 #[derive(Debug, Clone, Copy)]
 pub struct Call<'a> {
-    /// The declaration; a subcommand's own.
+    /// The declaration of the command, or of the subcommand if there is one.
     pub spec: &'static Spec,
     /// All arguments, name first.
     pub args: &'a [Bytes],
 }
 
 impl<'a> Call<'a> {
-    /// Whether it reads keys that its arguments do not name.
+    /// Returns whether the call reads keys that its arguments do not name.
     pub fn reads_undeclared_keys(&self) -> bool {
         self.spec
             .reads_undeclared_keys
             .is_some_and(|reads| reads(self))
     }
 
-    /// Argument `at`; empty if there is none, which a checked arity rules out.
+    /// Returns argument `at`, or an empty value if it is missing. The arity check guarantees the required arguments.
     pub fn arg(&self, at: usize) -> &'a Bytes {
         static EMPTY: Bytes = Bytes::new();
         self.args.get(at).unwrap_or(&EMPTY)
@@ -53,7 +53,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The integer that `arg` spells.
+/// Parses `arg` as an integer.
 pub fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }
@@ -63,7 +63,7 @@ pub fn int_reply(count: impl TryInto<i64>) -> Reply {
     Reply::Int(count.try_into().unwrap_or(i64::MAX))
 }
 
-/// Takes options off the front of the arguments.
+/// Consumes arguments from left to right.
 #[derive(Debug, Clone, Copy)]
 pub struct Cursor<'a> {
     rest: &'a [Bytes],
@@ -77,7 +77,7 @@ impl<'a> Cursor<'a> {
         Some(first)
     }
 
-    /// The next arguments, if there are so many.
+    /// Consumes `count` arguments; returns `None` if fewer remain.
     pub fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
         self.rest.split_off(..count)
     }
@@ -92,7 +92,7 @@ impl<'a> Cursor<'a> {
         int(self.expect()?)
     }
 
-    /// Takes the next argument if it is `word`, in any case.
+    /// Consumes the next argument if it equals `word`, ignoring case.
     pub fn take(&mut self, word: &str) -> bool {
         let is_word = self
             .rest
@@ -104,12 +104,12 @@ impl<'a> Cursor<'a> {
         is_word
     }
 
-    /// What is left.
+    /// Returns the remaining arguments.
     pub fn rest(&self) -> &'a [Bytes] {
         self.rest
     }
 
-    /// A syntax error unless all has been taken.
+    /// Returns a syntax error if any argument remains.
     pub fn finish(self) -> Result<(), CommandError> {
         if self.rest.is_empty() {
             Ok(())

@@ -1,4 +1,4 @@
-//! What a client logs in with, and the rights that its session has afterwards.
+//! Client credentials, and the rights of an authenticated session.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,9 +12,8 @@ use crate::base::id::Db;
 /// The credential with which a client logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
-    /// Nothing: enough for a user with `nopass`.
+    /// No credential, which suffices for a `nopass` user.
     Nothing,
-    /// A password.
     Password(PasswordHash),
     /// A certificate that names the user.
     Certificate,
@@ -39,7 +38,7 @@ impl PasswordHash {
         PasswordHash(digits)
     }
 
-    /// The digits.
+    /// Returns the hexadecimal digits.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -51,20 +50,20 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// What a session remembers of its user.
+/// A session's cached view of its ACL user.
 #[derive(Debug, Clone, Default)]
 pub struct Login {
-    /// The user, unless it may do everything.
+    /// The user's rights; `None` if unrestricted.
     pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
     /// How often a user of this name had been removed before the login.
     pub removals: u64,
-    /// The generation of the users at which the user was looked up.
+    /// The user table's generation at the last lookup.
     pub(in crate::commands) generation: u64,
 }
 
-/// The rights of a user that may not do everything.
+/// The permission checks for a restricted user.
 pub trait Rights: fmt::Debug + Send + Sync {
-    /// Whether the user may make a call in a database.
+    /// Checks that the user may run `call` in `db`.
     fn check(&self, call: &Call, db: Db) -> Result<(), Denial>;
 
     /// Whether the user may be subscribed to a channel, or to a pattern.

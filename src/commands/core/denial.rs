@@ -1,4 +1,4 @@
-//! Why a user is refused something, and the words that Redis has for it at each place.
+//! ACL denials, and Redis' error message for each reason and context.
 
 use bytes::Bytes;
 
@@ -18,14 +18,14 @@ pub enum DenialReason {
     Channel,
     /// The right to read all keys, which `SORT` needs for its patterns.
     UnnamedKeys,
-    /// The user's password.
+    /// Authentication failed.
     Auth,
-    /// A user of the name in a client's certificate.
+    /// Login by client certificate failed.
     Certificate,
 }
 
 impl DenialReason {
-    /// Its name in `ACL LOG` and in metrics.
+    /// Returns the name used in `ACL LOG` and metrics.
     pub fn word(self) -> &'static str {
         match self {
             DenialReason::Database => "database",
@@ -41,28 +41,27 @@ impl DenialReason {
 /// Where a command was called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallSite {
-    /// By itself.
+    /// Outside any transaction or script.
     TopLevel,
-    /// After `MULTI`, to be queued.
+    /// While being queued after `MULTI`.
     Queued,
-    /// By `EXEC`.
+    /// During `EXEC`.
     Exec,
-    /// By a script or a function.
+    /// From a script or function.
     Script,
 }
 
-/// A refusal.
+/// A failed ACL check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    /// What was missing.
     pub reason: DenialReason,
     /// The position of the argument that was refused.
     at: usize,
-    /// That argument, or the command's name.
+    /// The denied argument, or the command's name.
     pub object: Bytes,
 }
 
-/// Most bytes of a refused argument that are kept.
+/// A denied argument is truncated to this length.
 const MAX_OBJECT_BYTES: usize = 1024;
 
 impl Denial {
@@ -81,7 +80,7 @@ impl Denial {
         }
     }
 
-    /// A denial whose object is not an argument of the call.
+    /// Creates a denial that refers to no argument position.
     pub fn of(reason: DenialReason, object: &[u8]) -> Denial {
         Denial {
             reason,
@@ -90,7 +89,7 @@ impl Denial {
         }
     }
 
-    /// The error that the user is answered with.
+    /// Returns the error message for the client.
     pub fn error(&self, user: &[u8], context: CallSite) -> String {
         let (brief, late) = match self.reason {
             DenialReason::UnnamedKeys => return format!("ERR {}", self.explanation(user)),
@@ -118,7 +117,7 @@ impl Denial {
         }
     }
 
-    /// What `ACL DRYRUN` tells an administrator.
+    /// Returns the detailed message for `ACL DRYRUN`.
     pub fn explanation(&self, user: &[u8]) -> String {
         let user = String::from_utf8_lossy(user);
         let object = String::from_utf8_lossy(&self.object);

@@ -1,4 +1,4 @@
-//! The error messages that clients see, once each, as Redis words them.
+//! Shared error messages for clients, worded as in Redis.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -20,19 +20,19 @@ pub const BAD_FORMAT: &str = "ERR Bad data format";
 /// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandError {
-    /// What the client is told, prefix included (`ERR syntax error`).
+    /// The error message, including its code (`ERR syntax error`).
     Refused(Cow<'static, str>),
-    /// Like `Refused`, for a reason that the coordinator or the server acts on.
+    /// Like `Refused`, with a typed cause that the coordinator or server can act on.
     Hindered(Obstacle, Cow<'static, str>),
     /// Rows could not be read or changed, through no fault of the command.
     Fault(Fault),
 }
 
-/// What a command answers.
+/// A command's result.
 pub type Answer = Result<Reply, CommandError>;
 
 impl CommandError {
-    /// The error for an obstacle, with `detail` if its text has a place for one.
+    /// Creates the error for `obstacle`, inserting `detail` if the message has a placeholder.
     pub fn hindered(obstacle: Obstacle, detail: impl Display) -> CommandError {
         CommandError::Hindered(
             obstacle,
@@ -40,7 +40,7 @@ impl CommandError {
         )
     }
 
-    /// A command that fails so has committed nothing.
+    /// Returns the outcome, which is always "not done": a failed command commits nothing.
     pub fn outcome(&self) -> CommandOutcome {
         CommandOutcome::NotDone(match self {
             CommandError::Refused(_) => Obstacle::Rejected,
@@ -50,7 +50,6 @@ impl CommandError {
         })
     }
 
-    /// The reply that tells the client.
     pub fn into_reply(self) -> Reply {
         let outcome = self.outcome();
         Reply::error(match self {
@@ -108,19 +107,18 @@ impl From<IncrError> for CommandError {
     }
 }
 
-/// A node is above `max-data`, and no key can be evicted. Clients know the first sentence.
+/// A node exceeds `max-data` and cannot evict any key. The first sentence is Redis' own, which clients recognise.
 pub const DATA_FULL: &str =
     "OOM command not allowed when used memory > 'maxmemory'. Here the bound is 'max-data'.";
 
 /// A command was sent before AUTH.
 pub const NO_AUTH: &str = "NOAUTH Authentication required.";
-/// An option or its place is wrong.
+/// An option is unknown or misplaced.
 pub const SYNTAX: &str = "ERR syntax error";
-/// An argument, or the string at the key, is no 64-bit integer.
+/// An argument or stored string is not a 64-bit integer.
 pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-/// An argument, or the string at the key, is no number.
+/// An argument or stored string is not a number.
 pub const NOT_A_FLOAT: &str = "ERR value is not a valid float";
-/// A string would grow past what one may hold.
 pub const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 /// The database number is out of range.
 pub const DB_OUT_OF_RANGE: &str = "ERR DB index is out of range";
@@ -128,10 +126,9 @@ pub const DB_OUT_OF_RANGE: &str = "ERR DB index is out of range";
 pub const SAME_OBJECT: &str = "ERR source and destination objects are the same";
 /// The key holds another kind of value.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-/// A key that must be there is not.
 pub const NO_SUCH_KEY: &str = "ERR no such key";
 
-/// The error for an expiry time that is out of range. `name` as for [`wrong_arity`].
+/// Returns the error for an out-of-range expiry time. `name` has the same form as in [`wrong_arity`].
 pub fn invalid_expire(name: &str) -> CommandError {
     format!(
         "ERR invalid expire time in '{}' command",
@@ -140,7 +137,6 @@ pub fn invalid_expire(name: &str) -> CommandError {
     .into()
 }
 
-/// No such command.
 pub fn unknown_command(args: &[Bytes]) -> CommandError {
     let mut shown = String::new();
     for arg in args.iter().skip(1) {
@@ -153,7 +149,7 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
         .first()
         .map(|name| quoted(name, MAX_SHOWN))
         .unwrap_or_default();
-    // Clients that probe for a module look for the usual beginning.
+    // Keep Redis' message prefix, which clients match when they probe for a module.
     if let Some(family) = super::left_out::family_of(&name) {
         return format!("ERR unknown command '{name}', since redynamo does not support {family}")
             .into();
@@ -161,7 +157,6 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
     format!("ERR unknown command '{name}', with args beginning with: {shown}").into()
 }
 
-/// No such subcommand of `container`.
 pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
     match container {
         "JSON.DEBUG" => "ERR unknown subcommand - try `JSON.DEBUG HELP`".into(),
@@ -174,7 +169,7 @@ pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
     }
 }
 
-/// A subcommand that counts its arguments itself got a wrong number of them.
+/// Returns the arity error for a subcommand that validates its own argument count.
 pub fn misused(call: &Call) -> CommandError {
     unknown_or_misused(call.spec.container, call.arg(1))
 }
@@ -187,10 +182,10 @@ fn unknown_or_misused(container: &str, sub: &[u8]) -> CommandError {
     .into()
 }
 
-/// Most bytes of a client's words that an error repeats, as Redis.
+/// Maximum bytes of client input quoted in an error, as in Redis.
 const MAX_SHOWN: usize = 128;
 
-/// A client's word as an error repeats it: up to its first NUL, at most `most` bytes.
+/// Truncates an argument for an error message, at the first NUL or after `most` bytes.
 pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
     let end = word
         .iter()
@@ -200,7 +195,7 @@ pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
     String::from_utf8_lossy(word.get(..end).unwrap_or_default())
 }
 
-/// `args` are too few or too many for what they call. `DEBUG` tells it in words of its own.
+/// Returns the error for a wrong argument count. `DEBUG` has its own message.
 pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
     match args.get(1).filter(|_| spec.has(Mark::Debugs)) {
         Some(sub) => unknown_or_misused(spec.container, sub),
@@ -208,7 +203,7 @@ pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
     }
 }
 
-/// A command was called with too few or too many arguments. `name` in lower case; `container|sub` for subcommands.
+/// Returns the error for a wrong argument count. For a subcommand, `name` is `container|sub`.
 pub fn wrong_arity(name: &str) -> CommandError {
     format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
 }
@@ -281,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn full_names_are_found_in_any_case() {
+    fn command_lookup_by_full_name_ignores_case() {
         let found = |name: &[u8]| by_full_name(name).map(|spec| spec.full_name());
         assert_eq!(found(b"Client|KILL"), Some("client|kill".into()));
         assert_eq!(found(b"ping"), Some("ping".into()));

@@ -1,7 +1,6 @@
-//! Facts: what a node knows of itself and its connections, as plain data for INFO, CLIENT LIST, MEMORY and their kin.
+//! Snapshots of node and connection state, for `INFO`, `CLIENT LIST`, `MEMORY` and similar commands.
 //!
-//! The server fills them in; [`crate::commands::node::info`] and
-//! [`crate::commands::node::client_list`] format them.
+//! The server fills in these structs; [`crate::commands::node::info`] and [`crate::commands::node::client_list`] format them.
 
 use std::time::Duration;
 
@@ -10,41 +9,33 @@ use bytes::Bytes;
 use super::session::{Protocol, Session};
 use crate::base::id::Db;
 
-/// What a node knows of itself. Sums run since its start or since `CONFIG RESETSTAT`.
+/// A snapshot of the node's state. Counters run from startup or the last `CONFIG RESETSTAT`.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
-    /// The process and the machine.
     pub server: ServerFacts,
-    /// Connections.
     pub clients: ClientsFacts,
-    /// Memory.
     pub memory: MemoryFacts,
-    /// The size of the data, and its bound.
     pub eviction: EvictionFacts,
-    /// Whether `HOTKEYS` is measuring; `None` if it has no results either.
+    /// Whether `HOTKEYS` is measuring; `None` if it is stopped and has no results.
     pub hotkeys: Option<bool>,
-    /// Disk.
     pub persistence: PersistenceFacts,
-    /// Activity counters.
     pub stats: StatsFacts,
-    /// Other servers that get data from this node.
     pub replication: ReplicationFacts,
-    /// Processor time.
     pub cpu: CpuFacts,
     /// Commands that were called, in the order of their names.
     pub commands: Vec<CommandFacts>,
-    /// Error codes (`ERR`, `WRONGTYPE`) with how often they were answered, in the order of the codes.
+    /// The number of replies per error code (`ERR`, `WRONGTYPE`), sorted by code.
     pub errors: Vec<(String, u64)>,
     /// Databases that have keys, in the order of their numbers.
     pub keyspace: Vec<KeyspaceFacts>,
-    /// This store's own section: names in snake case, texts without line ends.
+    /// The fields of redynamo's own `INFO` section: snake-case names and single-line values.
     pub own: Vec<(&'static str, String)>,
 }
 
-/// The size of a node's data, and its bound.
+/// A node's data size and its limit.
 #[derive(Debug, Clone, Default)]
 pub struct EvictionFacts {
-    /// `maxmemory-policy`, if it evicts.
+    /// `maxmemory-policy`; `None` for `noeviction`.
     pub policy: Option<String>,
     /// Bytes of data.
     pub data: u64,
@@ -71,7 +62,7 @@ pub struct ReplicationFacts {
 }
 
 impl ReplicationFacts {
-    /// The one offset that Redis' tools expect. Each follower has a stream of its own, so it is that of the longest.
+    /// Returns the single replication offset that Redis tools expect: the largest among the followers' separate streams.
     pub fn offset(&self) -> u64 {
         self.followers
             .iter()
@@ -80,7 +71,7 @@ impl ReplicationFacts {
             .unwrap_or(0)
     }
 
-    /// That offset, less the bytes that a follower has not acknowledged.
+    /// Returns the replication offset minus the bytes that `follower` has not acknowledged.
     pub fn offset_of(&self, follower: &FollowerFacts) -> u64 {
         self.offset()
             .saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
@@ -90,30 +81,28 @@ impl ReplicationFacts {
 /// A connection that has sent `SYNC` or `PSYNC`.
 #[derive(Debug, Clone)]
 pub struct FollowerFacts {
-    /// Its address.
     pub ip: String,
-    /// The port on which it serves clients; 0 if it has named none.
+    /// The follower's client port; 0 if not announced.
     pub port: u16,
     /// `wait_bgsave`, `send_bulk` or `online`.
     pub state: &'static str,
-    /// Bytes of changes that it was sent.
+    /// Bytes of the replication stream sent to the follower.
     pub sent: u64,
-    /// Bytes of them that it has applied.
+    /// Bytes of the replication stream that the follower has applied.
     pub acknowledged: u64,
-    /// It has all writes that are older than this.
+    /// The follower has all writes older than this duration.
     pub lag: Duration,
 }
 
-/// The process and the machine.
+/// Process and host information.
 #[derive(Debug, Clone, Default)]
 pub struct ServerFacts {
     /// Kernel name, release, architecture: `Linux 6.1.0 x86_64`.
     pub os: String,
     /// The supervisor to notify: `no`, `systemd`, or `unknown` (taken from the environment).
     pub supervised: &'static str,
-    /// Process id.
     pub process_id: u32,
-    /// 40 hex digits, other ones after each start.
+    /// 40 hex digits, regenerated at each start.
     pub run_id: String,
     /// Whether the client is in cluster mode.
     pub cluster_mode: bool,
@@ -129,35 +118,33 @@ pub struct ServerFacts {
     pub config_file: String,
 }
 
-/// The cluster as cluster mode shows it.
+/// The topology shown to Redis Cluster clients.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterFacts {
-    /// Nodes that have cluster mode, in the order of their ids.
+    /// The nodes with cluster mode enabled, sorted by id.
     pub nodes: Vec<ClusterNode>,
-    /// Runs of slots in order: first, last, and the index of their node.
+    /// Sorted slot ranges, as (first, last, index into `nodes`).
     pub slots: Vec<(u16, u16, usize)>,
     /// A hash that changes when the topology that clients cache changes.
     pub hash: u64,
 }
 
-/// One node of the cluster, as cluster mode shows it.
+/// A node as shown to Redis Cluster clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNode {
     /// 40 hex digits.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// Where clients reach it; empty for "where you reached me".
+    /// The host for clients; empty means the host that the client is already connected to.
     pub host: String,
-    /// The port of its cluster mode.
+    /// The port for Redis Cluster clients.
     pub port: u16,
-    /// Its port for other nodes.
     pub peer_port: u16,
-    /// When it was started, in milliseconds since the epoch.
+    /// Start time, in milliseconds since the epoch.
     pub started_ms: u64,
-    /// It answers.
+    /// Whether the node is reachable.
     pub live: bool,
-    /// Whether this is the node that answers.
+    /// Whether this is the local node.
     pub myself: bool,
 }
 
@@ -166,11 +153,10 @@ pub struct ClusterNode {
 pub struct SentinelFacts {
     /// The names of the master.
     pub names: Vec<String>,
-    /// Whether `SENTINEL MASTERS` lists them to this client.
+    /// Whether `SENTINEL MASTERS` shows `names` to this client.
     pub lists_names: bool,
-    /// The nodes that have a port for this client.
+    /// The nodes with a port that this client can use.
     pub nodes: Vec<SentinelNode>,
-    /// W.
     pub write_quorum: usize,
     /// How long a node may be silent before it counts as down.
     pub down_after_ms: u64,
@@ -181,81 +167,77 @@ pub struct SentinelFacts {
 pub struct SentinelNode {
     /// 40 hex digits.
     pub id: String,
-    /// Where the client reaches it.
     pub host: String,
-    /// Its port for commands.
+    /// The port for data commands.
     pub port: u16,
-    /// Its port of the kind that the client has asked on.
+    /// The node's port for Sentinel queries, of the same kind as the one that the client is connected to.
     pub sentinel_port: Option<u16>,
-    /// It answers.
     pub is_up: bool,
-    /// Clients are sent to it.
+    /// Whether the node is announced as the master.
     pub is_master: bool,
-    /// It is the node that was asked.
+    /// Whether this is the local node.
     pub is_myself: bool,
 }
 
-/// Connections.
+/// Connection statistics.
 #[derive(Debug, Clone, Default)]
 pub struct ClientsFacts {
-    /// Open now.
     pub connected: u64,
-    /// Most that may be open: `maxclients`.
+    /// The `maxclients` limit.
     pub max: u64,
-    /// Waiting in a command.
+    /// Clients waiting in a blocking command.
     pub blocked: u64,
     /// How many keys have blocked clients at this node, and how many of those have a client that
     /// also wakes on deletion.
     pub awaited_keys: (u64, u64),
-    /// Largest input buffer lately, in bytes.
+    /// Largest recent input buffer, in bytes.
     pub max_input_buffer: u64,
-    /// Largest output buffer lately, in bytes.
+    /// Largest recent output buffer, in bytes.
     pub max_output_buffer: u64,
 }
 
-/// Memory, in bytes.
+/// Memory statistics. Sizes are in bytes.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryFacts {
-    /// Allocated by the program.
+    /// Bytes currently allocated.
     pub used: u64,
-    /// The most that was ever allocated.
+    /// The highest value of `used`.
     pub peak: u64,
     /// Allocated when the node was ready to accept connections.
     pub startup: u64,
-    /// Resident, as the kernel counts.
+    /// Resident set size, as reported by the kernel.
     pub rss: u64,
-    /// In active pages of the allocator.
+    /// Bytes in the allocator's active pages.
     pub active: u64,
-    /// In pages that the allocator keeps resident.
+    /// Bytes in the allocator's resident pages.
     pub resident: u64,
-    /// Of the machine, or of its control group.
+    /// Total memory of the machine or its control group.
     pub total_system: u64,
     /// The limit in effect: never 0, since dashboards divide by it.
     pub limit: u64,
-    /// In buffers of clients.
+    /// Bytes in client buffers.
     pub clients: u64,
-    /// In rows kept in memory.
+    /// Bytes of rows held in memory.
     pub dataset: u64,
-    /// Scripts that the node keeps.
+    /// Number of cached scripts.
     pub scripts: u64,
-    /// Their texts.
+    /// Total source size of the cached scripts.
     pub script_bytes: u64,
-    /// Functions of the cluster, as far as the node has read them.
+    /// Number of functions that this node has loaded.
     pub functions: u64,
-    /// Libraries, likewise.
+    /// Number of function libraries that this node has loaded.
     pub libraries: u64,
     /// The allocator's name and version: `jemalloc-5.3.0`.
     pub allocator: String,
 }
 
-/// Disk.
 #[derive(Debug, Clone, Default)]
 pub struct PersistenceFacts {
     /// The node is still reading its data.
     pub loading: bool,
     /// Row changes that are not yet known to be on disk.
     pub unsynced_changes: u64,
-    /// When all that had been written was last known to be on disk, in seconds since the epoch.
+    /// The last time at which all writes were known to be on disk, in seconds since the epoch.
     pub last_sync_s: u64,
     /// The last write or sync did not fail.
     pub writable: bool,
@@ -263,7 +245,7 @@ pub struct PersistenceFacts {
     pub disk_bytes: u64,
     /// Bytes waiting to be written.
     pub buffered_bytes: u64,
-    /// Syncs that had to wait for the one before.
+    /// Disk syncs that had to wait for the previous sync.
     pub delayed_syncs: u64,
 }
 
@@ -274,19 +256,18 @@ pub struct StatsFacts {
     pub connections: u64,
     /// Channels that this node's clients are subscribed to.
     pub channels: u64,
-    /// Patterns likewise.
+    /// Patterns that this node's clients are subscribed to.
     pub patterns: u64,
-    /// Shard channels likewise.
+    /// Shard channels that this node's clients are subscribed to.
     pub shards: u64,
-    /// The tracking table.
     pub tracking: TrackingFacts,
-    /// Connections refused for want of room.
+    /// Connections rejected for lack of capacity.
     pub rejected_connections: u64,
     /// Logins and commands that were refused, by the reason that ACL LOG gives.
     pub access_denied: Vec<(&'static str, u64)>,
     /// Commands run.
     pub commands: u64,
-    /// Commands a second, lately.
+    /// Recent commands per second.
     pub commands_per_s: u64,
     /// Bytes from clients.
     pub net_input_bytes: u64,
@@ -296,17 +277,13 @@ pub struct StatsFacts {
     pub peer_input_bytes: u64,
     /// Bytes to other nodes.
     pub peer_output_bytes: u64,
-    /// Kilobytes a second from clients, lately.
+    /// Recent kilobytes per second from clients.
     pub input_kbps: f64,
-    /// Kilobytes a second to clients, lately.
+    /// Recent kilobytes per second to clients.
     pub output_kbps: f64,
-    /// Keys removed because their time was over.
     pub expired_keys: u64,
-    /// Reads that found their key.
     pub keyspace_hits: u64,
-    /// Reads that did not.
     pub keyspace_misses: u64,
-    /// Errors answered.
     pub error_replies: u64,
     /// Reads from sockets.
     pub reads: u64,
@@ -317,68 +294,62 @@ pub struct StatsFacts {
 /// Processor time of the process, in microseconds.
 #[derive(Debug, Clone, Default)]
 pub struct CpuFacts {
-    /// In the kernel.
     pub system_us: u64,
-    /// In the program.
     pub user_us: u64,
 }
 
 /// The statistics of one command.
 #[derive(Debug, Clone, Default)]
 pub struct CommandFacts {
-    /// `get`, `client|list`.
+    /// The full name, such as `get` or `client|list`.
     pub name: String,
-    /// Times run.
     pub calls: u64,
-    /// Time in it, in microseconds.
+    /// Total execution time in microseconds.
     pub usec: u64,
-    /// Refused before it ran.
+    /// Calls rejected before execution.
     pub rejected: u64,
-    /// Ran and answered an error.
+    /// Calls that ran and returned an error.
     pub failed: u64,
-    /// Percentiles of its time, as asked for, each with its microseconds; none if they are not shown.
+    /// The configured latency percentiles, as (label, microseconds); `None` if they are not reported.
     pub percentiles: Option<Vec<(String, f64)>>,
 }
 
-/// A database's share of the keys.
+/// Key statistics of one database.
 #[derive(Debug, Clone, Default)]
 pub struct KeyspaceFacts {
-    /// Which one.
     pub db: Db,
-    /// Keys.
     pub keys: u64,
     /// Keys with an expiry.
     pub expires: u64,
-    /// Keys with several values.
+    /// Keys with several concurrent values.
     pub siblings: u64,
-    /// Their mean time to live, in milliseconds.
+    /// Mean time to live of expiring keys, in milliseconds.
     pub avg_ttl_ms: u64,
 }
 
 /// A connection, as `CLIENT LIST` shows it. Sizes in bytes.
 #[derive(Debug, Clone, Default)]
 pub struct ClientFacts {
-    /// What the client chose and is.
     pub session: Session,
     /// The socket's descriptor; -1 if that is not known.
     pub fd: i64,
-    /// Seconds since it was accepted.
+    /// Seconds since the connection was accepted.
     pub age_s: u64,
     /// Seconds since its last command.
     pub idle_s: u64,
-    /// Waiting in a command.
+    /// Whether the client is waiting in a blocking command.
     pub blocked: bool,
     /// Bytes received and not yet decoded.
     pub query_buffer: u64,
-    /// Room left in that buffer.
+    /// Free space in the query buffer.
     pub query_buffer_free: u64,
-    /// Bytes of arguments that wait for the rest of their command.
+    /// Argument bytes of a partially received command.
     pub arguments: u64,
     /// Size of the output buffer.
     pub output_buffer: u64,
-    /// The most of it that was used lately.
+    /// Recent peak usage of the output buffer.
     pub output_buffer_peak: u64,
-    /// Bytes of replies that the client has not taken.
+    /// Reply bytes not yet sent to the client.
     pub output_length: u64,
     /// All memory of the connection.
     pub total_memory: u64,
@@ -387,7 +358,7 @@ pub struct ClientFacts {
 }
 
 impl ClientFacts {
-    /// What is known of a connection from its session alone.
+    /// Fills in the session and leaves the other fields at their defaults.
     pub fn of(session: &Session) -> ClientFacts {
         ClientFacts {
             session: session.clone(),
@@ -396,7 +367,7 @@ impl ClientFacts {
         }
     }
 
-    /// 2 or 3.
+    /// Returns the RESP version, 2 or 3.
     pub fn protocol_version(&self) -> i64 {
         match self.session.protocol {
             Protocol::Resp2 => 2,
@@ -405,16 +376,16 @@ impl ClientFacts {
     }
 }
 
-/// A command that took long.
+/// A slow log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SlowEntry {
-    /// Ascending on this node.
+    /// Increases with each entry on this node.
     pub id: u64,
-    /// When it ended, in seconds since the epoch.
+    /// End time, in seconds since the epoch.
     pub at_s: u64,
-    /// How long it took, in microseconds.
+    /// Duration in microseconds.
     pub took_us: u64,
-    /// Its arguments, shortened, without secrets.
+    /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Bytes>,
     /// `host:port` of the client.
     pub addr: String,
@@ -427,7 +398,7 @@ pub struct SlowEntry {
 /// One step of a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracedStep {
-    /// Microseconds since the command came.
+    /// Microseconds since the command arrived.
     pub at_us: u64,
     /// The node's name.
     pub node: String,
@@ -438,22 +409,21 @@ pub struct TracedStep {
 /// The latency spikes of one kind of event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LatencyEvent {
-    /// `command`, `commit`.
+    /// The event name, such as `command` or `commit`.
     pub name: &'static str,
-    /// When, in seconds since the epoch, and how long, in milliseconds; latest last.
+    /// (Unix time in seconds, latency in milliseconds), oldest first.
     pub samples: Vec<(u64, u64)>,
-    /// The longest that there ever was, in milliseconds.
+    /// The all-time maximum latency in milliseconds.
     pub max_ms: u64,
 }
 
-/// How long calls of a command took.
+/// The latency histogram of one command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Histogram {
-    /// `get`, `client|list`.
+    /// The full name, such as `get` or `client|list`.
     pub command: String,
-    /// How many calls.
     pub calls: u64,
-    /// Microseconds, ascending, each with how many calls took at most that long; only where the count grows.
+    /// Non-empty buckets in ascending order, as (upper bound in microseconds, cumulative count).
     pub cumulative: Vec<(u64, u64)>,
 }
 
@@ -462,9 +432,9 @@ pub struct Histogram {
 pub struct TrackingFacts {
     /// Clients with tracking on.
     pub clients: usize,
-    /// Keys that they have read.
+    /// Number of tracked keys.
     pub keys: usize,
-    /// Pairs of a key and a client.
+    /// Number of tracked (key, client) pairs.
     pub items: usize,
     /// Distinct prefixes of `BCAST`.
     pub prefixes: usize,

@@ -1,4 +1,4 @@
-//! What a declaration tells connections, transactions, scripts and logs about its command.
+//! Command properties that control special handling by connections, transactions, scripts and logs.
 
 use bytes::Bytes;
 
@@ -7,88 +7,85 @@ use crate::resp::Reply;
 /// A property of a command that Redis has no flag for. Clients never see marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mark {
-    /// Without the `write` flag, it is a write to `CLIENT PAUSE` and to read-only scripts.
+    /// `CLIENT PAUSE` and read-only scripts treat the command as a write, although it lacks the `write` flag.
     CountsAsWrite,
-    /// It rewrites members that exist, so that a concurrent removal spares them. Clients see
-    /// no change in that.
+    /// The command rewrites existing members so that they survive a concurrent removal. Clients do not see the rewrite as a
+    /// change.
     MayAddNothing,
-    /// Unless it adds or removes entries, it writes only a stream's metadata and groups, which `WATCH` ignores.
+    /// Unless it adds or removes entries, the command writes only stream metadata and consumer groups, which `WATCH` ignores.
     Bookkeeping,
-    /// It runs over a draft, and uses all keys of the databases that it names.
+    /// The command runs over a draft and accesses all keys of the databases that it names.
     UsesAllKeys,
-    /// A context from the client says which versions it replaces.
+    /// The client supplies a causal context that selects the versions to replace.
     NamesContext,
-    /// A subscribed RESP2 client may call it, although it is not about subscriptions.
+    /// Allowed for a subscribed RESP2 client, although not a subscription command.
     WhileSubscribed,
-    /// A starting node answers it, although it is not about the connection.
+    /// Allowed while the node starts, although not a connection command.
     WhileStarting,
-    /// With one argument it logs in as `default`.
+    /// With one argument, the command logs in as `default`.
     Authenticates,
-    /// It may change users.
+    /// May change ACL users.
     ChangesUsers,
-    /// It may change what is stored about the settings of the cluster.
+    /// May change the stored cluster-wide settings.
     ChangesSettings,
-    /// It changes which reads are tracked for client-side caching.
+    /// Changes which reads are tracked for client-side caching.
     ChangesTracking,
-    /// It ends a pause.
+    /// Ends a `CLIENT PAUSE`.
     Unpauses,
-    /// It begins a pause, so it waits for the end of one.
+    /// Starts a pause, and therefore waits for an active pause to end.
     Pauses,
-    /// It resets the connection, which ends `MONITOR`.
+    /// Resets the connection, which ends `MONITOR`.
     Resets,
-    /// Its first argument becomes the database of the connection.
+    /// The first argument selects the connection's database.
     SelectsDb,
-    /// If it closes the connection, the node stops.
+    /// If the command closes the connection, the node is shutting down.
     StopsNode,
-    /// It is a prefix that traces the command behind it.
+    /// Wraps another command and traces it.
     Traces,
-    /// `enable-debug-command` guards it, and Redis takes its name for an argument of `DEBUG`.
+    /// A `DEBUG` subcommand, guarded by `enable-debug-command`. Redis treats its name as an ordinary argument.
     Debugs,
 }
 
 /// What a command does between `MULTI` and `EXEC`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InMulti {
-    /// It is queued, unless its flags forbid that.
+    /// The command is queued, unless its flags forbid that.
     Queued,
-    /// It runs at once.
+    /// The command runs immediately.
     AtOnce,
-    /// It runs the queue.
+    /// The command runs the queued commands.
     Executes,
 }
 
 /// What a command does when a script calls it.
 #[derive(Debug, Clone, Copy)]
 pub enum InScript {
-    /// Its handler runs.
+    /// The handler runs normally.
     Runs,
-    /// Its handler runs, but a node that announces Redis 7.2 refuses the option `BLOCK`.
+    /// The handler runs, but a node that reports Redis version 7.2 rejects the `BLOCK` option.
     RefusesBlock,
-    /// It gives this reply instead of waiting for replicas.
+    /// Returns this reply instead of waiting for replicas.
     DoesNotWait(fn() -> Reply),
-    /// It publishes to a channel.
     Publishes,
-    /// It publishes to a shard channel.
     PublishesToShard,
-    /// It returns its argument, or `PONG` without one.
+    /// Returns the argument, or `PONG` without one.
     Echoes,
-    /// It returns the time, which stands still in a single-partition script.
+    /// Returns the time, which is frozen during a single-partition script.
     Time,
-    /// It selects a database; a script over a draft goes on if the draft reaches that.
+    /// Selects a database. A script that runs over a draft continues only if the draft can access that database.
     Selects,
 }
 
 /// The arguments that the slow log and `MONITOR` hide.
 #[derive(Debug, Clone, Copy)]
 pub enum Secrets {
-    /// It has none.
     None,
-    /// All from this position on.
+    /// All arguments from this position on.
     From(usize),
-    /// The two behind the word `AUTH`.
+    /// The two arguments after the keyword `AUTH`.
     BehindAuth,
     /// The values of settings that are secret.
     SettingValues,
-    /// Those whose positions the function returns, in ascending order.
+    /// The arguments at the positions that the function returns, in ascending order.
     Found(fn(&[Bytes]) -> Vec<usize>),
 }

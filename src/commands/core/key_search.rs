@@ -1,18 +1,18 @@
-//! How clients can find the keys that a function finds here: the key specifications of `COMMAND INFO`.
+//! Key specifications for `COMMAND INFO`, for commands whose key positions depend on their arguments.
 
-/// One place at which keys may stand.
+/// A rule for locating keys among a command's arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeySearch {
     /// One key at this position.
     At(usize),
-    /// As many as the argument at a position says, behind it, and so far apart.
+    /// A key count followed by the keys: (position of the count, distance between keys).
     Counted(usize, usize),
-    /// One key behind a word, which is looked for from a position on.
+    /// One key after a keyword. The search for the keyword starts at the given position.
     After(&'static str, i64),
-    /// All arguments behind a word. From a negative position it is looked for backwards.
+    /// All arguments after a keyword. A negative start position searches backwards.
     AllAfter(&'static str, i64),
-    /// The first half of the arguments behind a word.
+    /// The first half of the arguments after a keyword.
     HalfAfter(&'static str, i64),
-    /// Only `COMMAND GETKEYS` can tell.
+    /// Clients must use `COMMAND GETKEYS`.
     Unknown,
 }

@@ -1,20 +1,19 @@
-//! The errors that the command line acts on and that have no code of their own: a node writes them, and the command line reads
-//! them, by this one table.
+//! Errors that the CLI must recognise by text, because they have no code of their own. Nodes format them and the CLI parses them
+//! with the same table.
 
 use std::fmt::Display;
 
 use crate::base::wording::Wording;
 
-/// An error that the command line acts on.
+/// An error that the CLI recognises by its text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KnownError {
-    /// An option or its place is wrong.
     Syntax,
     /// A command has too few or too many arguments.
     WrongArity,
     /// A layout change has to wait for another one.
     ChangeUnderWay,
-    /// A node has no backup of the name.
+    /// The named backup does not exist on the node.
     NoBackup,
     /// A partial restore finds no intact file.
     AllDamaged,
@@ -46,7 +45,7 @@ impl KnownError {
         self.wording().with(detail)
     }
 
-    /// Which error a node's text is: that of a reply, or that in a status, which has no code.
+    /// Identifies an error from its message, with or without the `ERR` prefix.
     pub fn of_text(text: &str) -> Option<KnownError> {
         let text = text.strip_prefix("ERR ").unwrap_or(text);
         let fits = |known: &KnownError| known.wording().detail_of(text).is_some();
@@ -59,9 +58,9 @@ mod tests {
     use super::*;
     use crate::commands::core::errors::SYNTAX;
 
-    /// The command line also talks to nodes of 0.2.0, and theirs to these.
+    /// The texts must not change, because the CLI and nodes interoperate with those of 0.2.0.
     #[test]
-    fn the_released_texts_are_written_and_read() {
+    fn released_error_texts_round_trip_unchanged() {
         let released = [
             "ERR syntax error",
             "ERR wrong number of arguments for '7' command",
@@ -79,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_quotes_the_words_is_none_of_them() {
+    fn partial_text_match_is_not_a_known_error() {
         for text in [
             "ERR there is no node is on its way",
             "/mnt/there is no backup here/a: permission denied",

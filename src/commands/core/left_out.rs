@@ -1,11 +1,11 @@
-//! The families of Redis 8 that are left out on purpose.
+//! Redis 8 command families that are deliberately unsupported.
 
 const VECTOR_SETS: &str =
     "VADD VCARD VDIM VEMB VGETATTR VINFO VISMEMBER VLINKS VRANDMEMBER VRANGE VREM VSETATTR VSIM";
 const ARRAYS: &str = "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO ARINSERT ARLASTITEMS ARLEN ARMGET ARMSET \
                       ARNEXT AROP ARRING ARSCAN ARSEEK ARSET";
 
-/// Each with the names of its commands, or their prefix up to the dot.
+/// Each unsupported family, with its command names or their common prefix.
 const FAMILIES: [(&str, &str); 8] = [
     ("search", "FT."),
     ("time series", "TS."),
@@ -17,7 +17,7 @@ const FAMILIES: [(&str, &str); 8] = [
     ("t-digests", "TDIGEST."),
 ];
 
-/// The family of a command, if it is one of these.
+/// Returns the unsupported family that `command` belongs to, if any.
 pub(super) fn family_of(command: &str) -> Option<&'static str> {
     let stem = command.split_inclusive('.').next()?;
     let has_it = |names: &str| names.split(' ').any(|name| name.eq_ignore_ascii_case(stem));

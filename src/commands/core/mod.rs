@@ -1,4 +1,4 @@
-//! What every command is built from: its declaration, its call, errors, the session and the host.
+//! The building blocks of commands: declarations, calls, errors, sessions and the host interface.
 
 pub mod across;
 mod arity;

@@ -13,37 +13,38 @@ use crate::model::Became;
 /// Names of events, in order.
 pub type EventNames = SmallVec<[&'static str; 2]>;
 
-/// Names of events, in order, each with the fields of a hash that it is about.
+/// Event names in order, each with the affected hash fields.
 pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
 
-/// The events of a write. `new`, `expired` and `del` follow from the change itself.
+/// The keyspace events of a write. `new`, `expired` and `del` are derived from the change itself.
 #[derive(Debug, Clone, Copy)]
 pub enum Events {
-    /// It writes a whole value. If the key is gone afterwards, only `del` is sent.
+    /// The command writes a whole value. If it deletes the key, only `del` is sent.
     Writes(&'static str),
-    /// Like `Writes`, in the class of lists whatever the command's family.
+    /// Like `Writes`, but always in the list event class.
     WritesList(&'static str),
-    /// Like `Writes`, with a name that depends on the call. It keeps the expiry unless asked, so `persist` may follow.
+    /// Like `Writes`, but the event name depends on the call. The command keeps the expiry by default; removing it adds
+    /// `persist`.
     Amends(fn(&Call) -> &'static str),
-    /// It changes elements. If the key is gone afterwards, `del` follows this event.
+    /// The command changes elements. If it deletes the key, `del` follows this event.
     Edits(&'static str),
     /// Like `Edits`, with names that depend on the call, the change and the time.
     Computed(fn(&Call, &Became, u64) -> EventNames),
     /// Like `Computed`, with the fields for subkey notifications. An event without fields is not sent.
     Fields(fn(&Call, &Became, u64) -> FieldEvents),
-    /// It moves a key: the events of the source, and of the target.
+    /// The command moves a key: (source event, target event).
     Moves(&'static str, &'static str),
-    /// `expire` or `persist`.
+    /// Sends `expire` or `persist`.
     Expiry,
-    /// `evicted`, in the place of `del`.
+    /// Sends `evicted` instead of `del`.
     Evicts,
-    /// It is a part of another command, whose coordinator sends the events.
+    /// An internal part of another command, whose coordinator sends the events.
     Inner,
-    /// Like `Inner`, but it sends `del`: only the key's node knows that there was a key.
+    /// Like `Inner`, but sends `del` itself, because only the key's node knows whether the key existed.
     StoringInner,
 }
 
-/// Whether a collection has more elements than before the change, fewer, or as many.
+/// Compares a collection's size after a change with its size before.
 pub fn growth(became: &Became, kind: Kind) -> Ordering {
     let count = |cell: &Cell| {
         cell.summary()

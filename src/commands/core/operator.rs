@@ -7,21 +7,21 @@ use bytes::Bytes;
 use super::errors::CommandError;
 use crate::base::id::{Db, Partition};
 
-/// What an operator asks a node.
+/// An administrative request to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperatorRequest {
-    /// Every member: an array of maps.
+    /// List all cluster members, as an array of maps.
     Nodes,
-    /// Hints, by the owner that they are kept for.
+    /// Report the stored hints per destination node.
     Hints,
     /// The state of anti-entropy: age of the last comparisons, running syncs, repairs, and the
     /// share of background work.
     Sync,
-    /// When one partition was verified, with whom.
+    /// Report when, and against which replicas, anti-entropy last verified a partition.
     SyncOf(Partition),
-    /// Begin to sync.
+    /// Start anti-entropy immediately.
     SyncNow(SyncScope),
-    /// The keys that this node's clients use most lately.
+    /// Report the keys most accessed recently by this node's clients.
     Hot,
     /// This many of the latest slow commands, with their traces if those were kept.
     Slow(usize),
@@ -29,34 +29,31 @@ pub enum OperatorRequest {
     Terms(Option<Partition>),
     /// The state of the scrub, and what is damaged.
     Scrub {
-        /// Begin a scrub instead.
+        /// Start a scrub instead of reporting the state.
         now: bool,
     },
     /// The state of backups.
     Backups,
-    /// Write what this node holds into a backup of this name.
+    /// Write this node's data to a backup of this name.
     Backup(String),
-    /// The backups that were found last.
+    /// List the backups found by the last scan.
     BackupList {
-        /// Begin to look for them again.
+        /// Start a new scan for backups.
         refresh: bool,
     },
-    /// Restore a backup.
     Restore(Restore),
-    /// The layout, or a change of it.
+    /// Show or change the cluster layout.
     Layout(OfLayout),
 }
 
 /// A subcommand of `HOTKEYS`.
 #[derive(Debug)]
 pub enum HotkeysRequest {
-    /// `START`. A running measurement is reported before an error in the options.
+    /// Carries any parse error, because the "already running" error takes precedence.
     Start(Result<HotkeysOptions, CommandError>),
-    /// `STOP`.
     Stop,
     /// `GET`, with the slots to show if none were selected.
     Get(BTreeSet<u16>),
-    /// `RESET`.
     Reset,
 }
 
@@ -65,116 +62,108 @@ pub enum HotkeysRequest {
 pub struct HotkeysOptions {
     /// Whether keys are ranked by time.
     pub cpu: bool,
-    /// Whether they are ranked by network traffic.
+    /// Whether keys are ranked by network traffic.
     pub net: bool,
     /// How many keys are shown.
     pub count: usize,
-    /// After how long the measurement ends by itself.
+    /// The duration after which the measurement stops automatically.
     pub seconds: Option<u64>,
-    /// One command in so many counts for its keys.
+    /// One in every `sample` commands is measured.
     pub sample: u64,
-    /// The only slots that count.
+    /// Restricts the measurement to these hash slots.
     pub slots: Option<BTreeSet<u16>>,
 }
 
-/// What is to be restored, and how.
+/// The parameters of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
     /// The backup's name.
     pub name: String,
-    /// With its history, or by new writes.
     pub how: Return,
-    /// Go on although files are missing or damaged.
+    /// Continue even if files are missing or damaged.
     pub partial: bool,
-    /// Only the keys that match, and neither functions nor users.
+    /// Restore only matching keys, and no functions or users.
     pub pattern: Option<Bytes>,
 }
 
-/// What a restore did with the users, or the function libraries, of a backup.
+/// The result of restoring users or function libraries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoredNames {
-    /// How many it has added or changed.
+    /// The number added or changed.
     pub written: u64,
-    /// Those that still differ from the backup.
+    /// The names of users or libraries that still differ from the backup.
     pub skipped: Vec<Bytes>,
 }
 
-/// How a backup comes back.
+/// The restore mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Return {
-    /// With its history, as another node's rows would: what was deleted since stays deleted.
+    /// Merge with the original causal history, as from a replica. Data deleted since the backup stays deleted.
     AsItWas,
-    /// As new writes, skipping keys that exist.
+    /// Restore as new writes, skipping existing keys.
     Anew,
-    /// As new writes, over keys that exist.
+    /// Restore as new writes, overwriting existing keys.
     Replace,
-    /// Only its users, over those that exist or were removed.
+    /// Restore only ACL users, overwriting existing users and recreating deleted ones.
     Users,
 }
 
-/// What is to be synced.
+/// The scope of a manual anti-entropy run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncScope {
-    /// Everything that this node owns, with everyone.
+    /// All partitions that this node owns, with all their replicas.
     All,
-    /// One partition, with everyone.
+    /// One partition, with all its replicas.
     Partition(Partition),
-    /// Everything that it shares with one node, of this id or name.
+    /// All partitions shared with the node of this id or name.
     Node(String),
 }
 
-/// A change of the next layout. Nodes are called by id or name.
+/// An edit to the next cluster layout. Nodes are identified by id or name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LayoutEdit {
-    /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
+    /// Makes a member own data, or changes its share. Weight and zone default to the member's own.
     Join {
-        /// The member.
         node: String,
-        /// Its part of the data, relative to others'; 0: it gives away what it has and stays.
+        /// The relative share of the data. With 0, the node hands over its data but remains a member.
         weight: Option<u32>,
-        /// Its failure zone.
         zone: Option<String>,
     },
-    /// A member stands in another zone.
-    Zone {
-        /// The member.
-        node: String,
-        /// Its failure zone.
-        zone: String,
-    },
-    /// A member gives away what it has, then it leaves the cluster.
+    /// Moves a member to another failure zone.
+    Zone { node: String, zone: String },
+    /// A member hands over its data, then leaves the cluster.
     Leave(String),
-    /// Members that are away for good leave the cluster.
+    /// Removes permanently lost members.
     Remove(Vec<String>),
-    /// A member that is away for good leaves, and another takes its place.
+    /// Replaces a permanently lost member with another.
     Replace {
-        /// The member that is away.
+        /// The lost member.
         gone: String,
-        /// Its replacement, which owns nothing yet.
+        /// The replacement node, which owns no data yet.
         by: String,
     },
-    /// Keys have so many owners: those of one database, or of all that have no number of their own.
+    /// Sets the replication factor of one database, or the default.
     Replicas {
-        /// How many; none: as many as those of all others.
+        /// `None` resets the database to the default replication factor.
         replicas: Option<u8>,
-        /// Of which database.
+        /// `None` sets the default for all databases.
         db: Option<Db>,
     },
 }
 
-/// What is asked about layouts.
+/// A request to show or change the cluster layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OfLayout {
     /// The current layout, the change in progress, and the staged changes.
     Show,
-    /// What a change would move; without one, what all that is staged would.
+    /// Preview the data movement of this edit or, with `None`, of all staged edits.
     Plan(Option<LayoutEdit>),
-    /// Stage a change; in one go if it is to be committed.
+    /// Stage an edit, and commit it immediately if the flag is set.
     Change(LayoutEdit, bool),
     /// Commit all staged changes.
     Commit,
     /// Discard all staged changes.
     Revert,
-    /// How far the change on its way has come.
+    /// Report the progress of the current layout change.
     Transfers,
 }

@@ -1,7 +1,8 @@
-//! What became of a command: done, not done or unknown. Retries go by this, never by the reply, whose text a script chooses.
+//! Command outcomes: done, not done or unknown. Retries depend on the outcome, never on the reply, because a script can return
+//! any text.
 //!
-//! One table gives each outcome its number between nodes and its error for clients. Nodes of 0.2.0 send only the error, so
-//! [`CommandOutcome::of_released`] reads the table backwards.
+//! One table maps each outcome to its wire number and client error. Nodes of 0.2.0 send only the error, which
+//! [`CommandOutcome::of_released`] maps back to an outcome.
 
 use std::fmt::Display;
 
@@ -9,50 +10,50 @@ use crate::base::wording::Wording;
 use crate::memory::NO_MEMORY;
 use crate::resp::Reply;
 
-/// What became of a command.
+/// Whether a command took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandOutcome {
-    /// It ran to its end. Its reply may still be an error: a script's own, for one.
+    /// The command ran to completion. Its reply may still be an error, for example from a script.
     Done,
-    /// It had no effect, and will have none.
+    /// The command had no effect and will have none.
     NotDone(Obstacle),
-    /// It may have taken effect, or may yet.
+    /// The command may have taken effect, or may do so later.
     Unknown(Uncertainty),
 }
 
 /// Why a command was not done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Its arguments, its user or what its keys hold do not allow it.
+    /// The arguments, the user's rights or the stored values do not allow the command.
     Rejected,
     /// Too few replicas are reachable, or could take part.
     NoReplicas,
     /// The coordinator could not read or change the rows.
     Unavailable,
-    /// It was forwarded, and got its keys only after its deadline.
+    /// A forwarded command acquired its keys only after its deadline.
     TooLate,
-    /// The store takes no writes.
+    /// The store is rejecting writes.
     NoWrites,
-    /// `maxmemory` leaves no room for it.
+    /// The command would exceed `maxmemory`.
     NoMemory,
-    /// A slow script holds its keys.
+    /// A slow script holds the command's keys.
     Busy,
-    /// It would end a slow script, and none runs.
+    /// There is no running script to kill.
     NotBusy,
-    /// It names a consumer group that does not exist.
+    /// The consumer group does not exist.
     NoGroup,
-    /// It is a script that uses a key of another region, and has to run as a multi-partition script.
+    /// A script accessed a key of another region, and must run as a multi-partition script.
     OtherRegion,
-    /// It was forwarded as an attempt for another term than that of its coordinator.
+    /// The command was forwarded for a term other than the coordinator's current one.
     OtherTerm,
 }
 
 /// Why the outcome of a command is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uncertainty {
-    /// Too few replicas confirmed it, or one of its steps failed.
+    /// Too few replicas confirmed the command, or one of its steps failed.
     Unconfirmed,
-    /// Its coordinator did not answer.
+    /// The coordinator did not respond.
     Silent,
 }
 
@@ -76,7 +77,7 @@ impl CommandOutcome {
         NotDone(Obstacle::OtherTerm),
     ];
 
-    /// The number between nodes, and the error for clients.
+    /// Returns the wire number and the template of the client error.
     fn row(self) -> (u8, Wording) {
         let (number, wording) = match self {
             Done => (0, "{}"),
@@ -84,7 +85,7 @@ impl CommandOutcome {
             NotDone(Obstacle::NoReplicas) => (2, "NOREPLICAS not done: {}"),
             NotDone(Obstacle::Unavailable) => (3, "UNAVAILABLE not done: {}"),
             NotDone(Obstacle::TooLate) => (4, "UNAVAILABLE not done: it waited for too long"),
-            // The code that clients of Redis know for a disk that takes no writes.
+            // Redis uses `MISCONF` when it cannot write to disk.
             NotDone(Obstacle::NoWrites) => (5, "MISCONF not done: {}"),
             NotDone(Obstacle::NoMemory) => (6, NO_MEMORY),
             NotDone(Obstacle::Busy) => (
@@ -93,7 +94,7 @@ impl CommandOutcome {
             ),
             NotDone(Obstacle::NotBusy) => (8, "NOTBUSY No scripts in execution right now."),
             NotDone(Obstacle::NoGroup) => (9, "NOGROUP {}"),
-            // No client sees these two.
+            // These two errors are internal and never reach a client.
             NotDone(Obstacle::OtherRegion) => (10, "\u{1}ELSEWHERE"),
             NotDone(Obstacle::OtherTerm) => (13, "\u{1}TERM"),
             Unknown(Uncertainty::Unconfirmed) => {
@@ -107,29 +108,30 @@ impl CommandOutcome {
         (number, Wording(wording))
     }
 
-    /// Its number between nodes.
+    /// Returns the outcome's number in the peer protocol.
     pub fn number(self) -> u8 {
         self.row().0
     }
 
-    /// The outcome of this number.
+    /// Decodes an outcome from its number in the peer protocol.
     pub fn of_number(number: u8) -> Option<CommandOutcome> {
         Self::ALL.into_iter().find(|it| it.number() == number)
     }
 
-    /// The error for the client, with `detail` if it has a place for one.
+    /// Returns the client error, inserting `detail` if the message has a placeholder.
     pub fn text(self, detail: impl Display) -> String {
         self.row().1.with(detail)
     }
 
-    /// The outcome that a reply implies, for a peer that sends no other. A script's own error can pass for any outcome here.
+    /// Infers the outcome from the reply of a 0.2.0 peer, which sends no outcome. A script's own error can be mistaken for any
+    /// outcome.
     pub fn of_released(reply: &Reply) -> CommandOutcome {
         let Reply::Error(text) = reply else {
             return Done;
         };
         let text = String::from_utf8_lossy(text);
         let failures = Self::ALL.into_iter().filter(|it| *it != Done);
-        // The wording that leaves least to its detail is the most specific one.
+        // The template whose placeholder matches the least text is the most specific.
         failures
             .filter_map(|it| Some((it, it.row().1.detail_of(&text)?.len())))
             .min_by_key(|(_, detail)| *detail)
@@ -146,7 +148,7 @@ impl CommandOutcome {
 mod tests {
     use super::*;
 
-    /// Clients and nodes of 0.2.0 go by these texts, and nodes of this version by their positions.
+    /// Clients and 0.2.0 nodes depend on these texts. Each index is the outcome's wire number.
     const RELEASED: [&str; 14] = [
         "SCRIPT",
         "SCRIPT",
@@ -165,7 +167,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_released_texts_and_numbers_are_written_and_read() {
+    fn outcome_texts_and_wire_numbers_round_trip_unchanged() {
         for ((number, outcome), text) in (0..).zip(CommandOutcome::ALL).zip(RELEASED) {
             assert_eq!((outcome.number(), &*outcome.text("SCRIPT")), (number, text));
             assert_eq!(CommandOutcome::of_number(number), Some(outcome));
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_only_begins_alike_is_a_rejection() {
+    fn error_with_only_a_matching_prefix_is_classified_as_rejected() {
         for text in [
             "UNKNOWN user",
             "NOREPLICAS",

@@ -6,26 +6,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// What `MIGRATE` was asked to do.
+/// The parsed arguments of `MIGRATE`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Migration {
-    /// Where the keys go.
     pub target: MigrateTarget,
-    /// The database there.
+    /// The database on the target server.
     pub db: i64,
-    /// How long the target may be silent.
+    /// The maximum idle time while waiting for the target.
     pub timeout: Duration,
-    /// Which keys.
     pub keys: Vec<Bytes>,
-    /// Whether they stay here as well.
+    /// Whether to keep the local keys.
     pub copy: bool,
-    /// Whether they replace keys of the target.
+    /// Whether to overwrite existing keys on the target.
     pub replace: bool,
-    /// Whether the target may be a node of a Redis Cluster that is importing their slot.
+    /// Whether the target may be a Redis Cluster node that is importing the keys' slot.
     pub asking: bool,
 }
 
-/// A server, and the login for it.
+/// The target server's address and credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct MigrateTarget {
     /// A name or an address.
@@ -45,122 +43,108 @@ impl fmt::Debug for MigrateTarget {
     }
 }
 
-/// A message, and where it was sent.
+/// A Pub/Sub message and its channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
     /// Whether the channel is a shard channel.
     pub shard: bool,
-    /// Its name.
     pub channel: Bytes,
-    /// The payload.
     pub message: Bytes,
 }
 
-/// What is asked about the subscribers of nodes. Each answers with an array: of names, or of numbers in the order of
-/// the channels asked for.
+/// A `PUBSUB` query. Each node replies with an array of names, or of counts in the order of the requested channels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listening {
-    /// Names of channels that have subscribers, and that a pattern fits.
+    /// Lists the channels that have subscribers and match `pattern`.
     Channels {
-        /// Of shard channels.
+        /// Whether to list shard channels.
         shard: bool,
-        /// Only those that it fits.
         pattern: Option<Bytes>,
     },
-    /// How many subscribers channels have.
+    /// Counts the subscribers of each channel.
     Numbers {
-        /// Of shard channels.
+        /// Whether `channels` are shard channels.
         shard: bool,
-        /// Their names.
         channels: Vec<Bytes>,
     },
     /// Patterns that have subscribers.
     Patterns,
 }
 
-/// How a script is called.
+/// A parsed script or function call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptCall {
-    /// The script.
     pub script: Script,
-    /// Which of the arguments are keys; those behind them are the script's arguments.
+    /// The positions of the keys. The script's own arguments follow them.
     pub keys: Range<usize>,
-    /// It may not write, whatever it says itself.
+    /// Forbids writes, regardless of the script's own flags.
     pub read_only: bool,
 }
 
-/// Which script is meant.
+/// Identifies the script to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Script {
-    /// This one.
+    /// The source code.
     Text(Bytes),
-    /// The one whose text has this SHA-1, in lower case.
+    /// The SHA-1 of the source, in lower case.
     Sha(Bytes),
-    /// The function of this name.
+    /// A function name.
     Function(Bytes),
 }
 
-/// What is asked about scripts.
+/// A parsed `SCRIPT` or `FUNCTION` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AboutScripts {
-    /// Loads a script, and answers its SHA-1.
+    /// Loads a script and returns its SHA-1.
     Load(Bytes),
-    /// Are these known? Answers 1 or 0 for each.
+    /// Returns 1 or 0 for each SHA-1, depending on whether the script is cached.
     Exist(Vec<Bytes>),
-    /// Answers the text that has this SHA-1.
+    /// Returns the source of the script with this SHA-1.
     Show(Bytes),
-    /// Forget all.
+    /// Empties the script cache.
     Flush,
-    /// End what runs too long.
+    /// Stops a long-running script or function.
     Kill {
-        /// It is a function; else a script.
+        /// True for `FUNCTION KILL`, false for `SCRIPT KILL`.
         function: bool,
     },
-    /// About functions.
     Functions(AboutFunctions),
 }
 
-/// What is asked about functions.
+/// A parsed `FUNCTION` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AboutFunctions {
     /// Loads a library.
     Load {
-        /// Its text.
         code: Bytes,
-        /// Whether it may replace one.
+        /// Whether an existing library may be replaced.
         replace: bool,
     },
-    /// Forget a library.
+    /// Deletes a library.
     Delete(Bytes),
-    /// Forget all.
+    /// Deletes all libraries.
     Flush,
     /// Lists libraries.
     List {
-        /// Only those whose name fits.
+        /// Filters libraries by name.
         pattern: Option<Bytes>,
-        /// With their text.
         with_code: bool,
     },
     /// Reports the running function.
     Stats,
-    /// All as one text.
+    /// Serializes all libraries into one payload.
     Dump,
     /// Restores libraries from a dump.
-    Restore {
-        /// The dump.
-        payload: Bytes,
-        /// What becomes of those that are there.
-        policy: Policy,
-    },
+    Restore { payload: Bytes, policy: Policy },
 }
 
-/// What becomes of the libraries that are there when others are restored.
+/// How `FUNCTION RESTORE` treats existing libraries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// They go.
+    /// Deletes all existing libraries.
     Flush,
-    /// They stay, and none may come twice.
+    /// Keeps existing libraries, and fails on a name conflict.
     Append,
-    /// Those of the same name are replaced.
+    /// Replaces libraries of the same name.
     Replace,
 }

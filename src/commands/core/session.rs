@@ -1,4 +1,4 @@
-//! A session: what a connection is, as far as commands may know and change it.
+//! The per-connection state that commands can read and change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,33 +15,33 @@ use crate::base::id::Db;
 use crate::rdb::write::RdbVersion;
 pub use crate::resp::Protocol;
 
-/// The user of a connection that has not logged in as another.
+/// The initial user of every connection.
 pub const DEFAULT_USER: &str = "default";
 
-/// Most zones that a write can be asked to be in.
+/// Maximum number of zones that a write quorum can require.
 pub const MAX_ZONES: u8 = 15;
 
-/// How many replicas must answer, and which; none for what the database is set to.
+/// Quorum options for a command. Fields that are `None` use the database's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Quorum {
-    /// For a read.
+    /// The read quorum, R.
     pub read: Option<u8>,
-    /// For a write.
+    /// The write quorum, W.
     pub write: Option<u8>,
-    /// In how many zones a write must be.
+    /// The number of zones that a write must reach.
     pub zones: Option<u8>,
-    /// Whether only owners count, and no stand-ins.
+    /// Whether the quorum counts only owners (strict), or also stand-ins (sloppy).
     pub strict: Option<bool>,
-    /// Whether the reply is to say who answered.
+    /// Whether the reply lists the replicas that responded.
     pub report: bool,
-    /// Whether it is to say what became of the command step by step.
+    /// Whether the reply includes an execution trace.
     pub trace: bool,
-    /// The tracking client whose own change this is.
+    /// Identifies the writing client, if it uses `CLIENT TRACKING`.
     pub writer: Option<WriterId>,
 }
 
 impl Quorum {
-    /// Whatever the database is set to.
+    /// No overrides: the database's settings apply.
     pub const PLAIN: Quorum = Quorum {
         read: None,
         write: None,
@@ -66,55 +66,51 @@ impl Quorum {
     }
 }
 
-/// What `CLIENT REPLY` asked for.
+/// The mode set by `CLIENT REPLY`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReplyMode {
-    /// Every command is answered.
     #[default]
     On,
-    /// None is.
     Off,
-    /// The next one is not, nor is the one that asks for it.
+    /// Suppresses the replies to `CLIENT REPLY SKIP` itself and to the next command.
     SkipNext,
-    /// The present one is not; the one after it is.
+    /// Suppresses only the current command's reply.
     Skip,
 }
 
 /// How the cluster appears to a client, by the port that it connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientMode {
-    /// One Redis of any size.
+    /// A single Redis server.
     #[default]
     Standalone,
     /// A Redis Cluster.
     Cluster,
 }
 
-/// What a client is told before its node ends (`CLIENT MAINT_NOTIFICATIONS`); in cluster mode, of slots that have moved.
+/// The notification that a client receives before its node shuts down (`CLIENT MAINT_NOTIFICATIONS`). Cluster clients are
+/// notified of moved slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Notices {
-    /// Nothing.
     #[default]
     Off,
-    /// To which address to go.
+    /// The notification includes the address to reconnect to.
     Address,
-    /// Only that the client must reconnect, without an address.
+    /// The notification asks the client to reconnect, without an address.
     Bare,
 }
 
 /// What a client subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subscription {
-    /// A channel.
     Channel,
-    /// All channels that a pattern fits.
+    /// All channels that match a pattern.
     Pattern,
-    /// A shard channel.
     Shard,
 }
 
 impl Subscription {
-    /// The word for it in what a client is sent.
+    /// Returns the message type of the subscription confirmation.
     pub const fn word(self) -> &'static str {
         match self {
             Subscription::Channel => "subscribe",
@@ -127,21 +123,17 @@ impl Subscription {
 /// How many subscriptions a connection has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Subscribed {
-    /// To channels.
     pub channels: u32,
-    /// To patterns.
     pub patterns: u32,
-    /// To shard channels.
     pub shards: u32,
 }
 
 impl Subscribed {
-    /// Whether there are any.
     pub fn any(self) -> bool {
         self.channels | self.patterns | self.shards != 0
     }
 
-    /// How many the client is told of beside one of this kind: shard channels are counted apart.
+    /// Returns the count reported in a (un)subscribe reply. Shard channels are counted separately.
     pub fn counted_with(self, kind: Subscription) -> u32 {
         match kind {
             Subscription::Shard => self.shards,
@@ -149,13 +141,11 @@ impl Subscribed {
         }
     }
 
-    /// One more.
     pub fn add(&mut self, kind: Subscription) {
         let count = self.of(kind);
         *count = count.saturating_add(1);
     }
 
-    /// One less.
     pub fn remove(&mut self, kind: Subscription) {
         let count = self.of(kind);
         *count = count.saturating_sub(1);
@@ -177,73 +167,64 @@ pub struct Session {
     pub id: u64,
     /// `host:port` of the client.
     pub addr: String,
-    /// `host:port` it connected to.
+    /// The local `host:port` of the connection.
     pub laddr: String,
     /// Whether the client is in standalone or cluster mode.
     pub mode: ClientMode,
     /// Hash of the slot map that a cluster client last received; `None` if the client was prompted
     /// to refresh it and has not yet.
     pub slots_seen: Option<u64>,
-    /// When it was told of those slots by a notice, in milliseconds since the epoch, if it has not asked for them since.
+    /// When the client was notified of moved slots, in milliseconds since the epoch. Cleared when it fetches the slot map.
     pub slots_noticed_ms: Option<u64>,
-    /// Whether the request that starts is a write whose key the same pipeline uses again.
+    /// Whether the current request is a write whose key is used again later in the same pipeline.
     pub is_followed: bool,
     /// The database that `SELECT` chose.
     pub db: Db,
     /// Which protocol replies are written in.
     pub protocol: Protocol,
-    /// Whether it may do more than authenticate.
     pub authenticated: bool,
-    /// The user it authenticated as.
     pub user: Bytes,
-    /// The rights of that user.
     pub login: Login,
-    /// The login of a connection that came while the node started: it is tried again when the users are known.
+    /// A login made while the node was starting. It is checked again once the ACL users are known.
     pub early: Option<(Bytes, Credential)>,
-    /// How long the reply to the login that it has just tried is held back.
+    /// How long to delay the reply to the latest login attempt.
     pub delay: Duration,
-    /// Whether it speaks TLS.
     pub tls: bool,
-    /// Whether it came through the Unix socket. Both addresses are then `path:0`.
+    /// Whether the client connected through the Unix socket. Both addresses are then `path:0`.
     pub is_unix: bool,
-    /// Whether it came through `sentinel-port`.
+    /// Whether the client connected to `sentinel-port`.
     pub is_sentinel: bool,
     /// Whether `EXEC` is running its commands.
     pub executes: bool,
-    /// `CLIENT SETNAME`.
+    /// Set by `CLIENT SETNAME`.
     pub name: Bytes,
-    /// `CLIENT SETINFO lib-name`.
+    /// Set by `CLIENT SETINFO lib-name`.
     pub lib_name: Bytes,
-    /// `CLIENT SETINFO lib-ver`.
+    /// Set by `CLIENT SETINFO lib-ver`.
     pub lib_ver: Bytes,
-    /// `DYNAMO.QUORUM`.
+    /// Set by `DYNAMO.QUORUM`.
     pub quorum: Quorum,
-    /// `CLIENT REPLY`.
     pub reply_mode: ReplyMode,
-    /// `CLIENT NO-EVICT`.
     pub no_evict: bool,
-    /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
-    /// `CLIENT MAINT_NOTIFICATIONS`.
+    /// Set by `CLIENT MAINT_NOTIFICATIONS`.
     pub notices: Notices,
-    /// `CLIENT TRACKING`.
     pub tracking: Option<ClientTracking>,
-    /// The transaction that it has begun.
+    /// The open transaction, if any.
     pub multi: Option<Multi>,
-    /// Keys that must not change before it ends.
+    /// The keys that must not change before `EXEC`.
     pub watched: Option<Watched>,
-    /// What it is subscribed to.
     pub subscribed: Subscribed,
-    /// Whether it sees every command that this node is asked (`MONITOR`).
+    /// Whether the connection is in `MONITOR` mode.
     pub monitors: bool,
-    /// What it has asked for as a replica.
+    /// The replication options, if the client acts as a Redis replica.
     pub follower: Follower,
-    /// The connection is to end once the reply is written (`QUIT`).
+    /// Whether to close the connection after writing the reply (`QUIT`).
     pub closing: bool,
 }
 
 impl Session {
-    /// The session of a connection that has just been accepted; `authenticated` if no password is asked for.
+    /// Creates the session of a new connection. `authenticated` is true if no password is required.
     pub fn new(id: u64, addr: String, laddr: String, authenticated: bool) -> Session {
         Session {
             id,
@@ -255,16 +236,16 @@ impl Session {
         }
     }
 
-    /// Whether its client is made with this library. What is built on a library adds a name of its own in brackets.
+    /// Returns whether the client uses `library`, ignoring the parenthesized suffix that wrappers add to the name.
     pub fn is_by(&self, library: &str) -> bool {
         self.lib_name.split(|byte| *byte == b'(').next() == Some(library.as_bytes())
     }
 
-    /// Whether it may run a command now.
+    /// Checks that the session's state allows a command.
     ///
     /// # Errors
-    /// [`NO_AUTH`]; while it is subscribed and speaks RESP2, Redis' own for what is neither about subscriptions nor PING,
-    /// QUIT and RESET: its replies could not be told from messages.
+    /// Returns [`NO_AUTH`] before login. A subscribed RESP2 client may run only subscription commands, `PING`, `QUIT` and
+    /// `RESET`, because other replies would be indistinguishable from messages.
     pub fn admits(&self, spec: &Spec) -> Result<(), CommandError> {
         if !self.authenticated && !spec.flags.has(Flags::NO_AUTH) {
             return Err(NO_AUTH.into());
@@ -279,12 +260,12 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the connection receives pushes: it is subscribed or monitors.
+    /// Returns whether the connection receives pushes from subscriptions or `MONITOR`.
     pub fn hears(&self) -> bool {
         self.monitors || self.subscribed.any()
     }
 
-    /// Whether replies could not be told from messages: it is subscribed and speaks RESP2.
+    /// Returns whether the client is subscribed under RESP2, where replies are indistinguishable from messages.
     pub fn only_listens(&self) -> bool {
         self.subscribed.any() && self.protocol == Protocol::Resp2
     }
@@ -318,7 +299,7 @@ impl Session {
         };
     }
 
-    /// Whether the reply to the command that has just run is to be written. To be asked once after each command.
+    /// Returns whether to send the last command's reply. Must be called exactly once after each command.
     pub fn wants_reply(&mut self) -> bool {
         match self.reply_mode {
             ReplyMode::On => true,
@@ -343,22 +324,22 @@ fn goes_with_listening(spec: &Spec) -> bool {
     subscribes || spec.has(Mark::WhileSubscribed)
 }
 
-/// What a replica, or a tool that acts as one, has asked for.
+/// The options requested by a Redis replica, or a tool that acts as one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Follower {
-    /// The command by which it asked for a snapshot, once it has.
+    /// The command that requested a snapshot, if any.
     pub command: Option<&'static str>,
-    /// The port on which it serves clients.
+    /// The follower's client port.
     pub port: u16,
-    /// Whether it wants no changes after the snapshot.
+    /// Whether to omit the stream of changes after the snapshot.
     pub snapshot_only: bool,
-    /// Whether the snapshot is to have no keys.
+    /// Whether the snapshot omits keys.
     pub without_keys: bool,
-    /// Whether it is to have no functions.
+    /// Whether the snapshot omits functions.
     pub without_functions: bool,
-    /// The version of RDB; none for the oldest that holds the data.
+    /// The RDB version; `None` selects the oldest that can represent the data.
     pub version: Option<RdbVersion>,
-    /// Whether it is `redynamo export`, which gets a summary, and all slots in either mode.
+    /// Whether the client is `redynamo export`, which receives a summary and, even in cluster mode, all slots.
     pub exports: bool,
 }
 
@@ -367,18 +348,15 @@ pub struct Follower {
 pub struct Multi {
     /// How many commands are queued.
     pub queued: u32,
-    /// Bytes of their arguments.
+    /// Total size of the queued arguments.
     pub bytes: u64,
-    /// One could not be queued: EXEC will do nothing.
+    /// Whether a command failed to queue, which makes `EXEC` abort.
     pub failed: bool,
 }
 
-/// A key that is watched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchedKey {
-    /// Its database.
     pub db: Db,
-    /// Its name.
     pub key: Bytes,
     /// The key's state at `WATCH`; empty if it was absent.
     pub seen: Bytes,
@@ -393,7 +371,7 @@ mod tests {
     use crate::commands::find;
 
     #[test]
-    fn before_auth_only_what_leads_to_it_is_admitted() {
+    fn unauthenticated_session_allows_only_auth_hello_quit_and_reset() {
         let session = Session::default();
         for (name, admitted) in [
             ("auth", true),
@@ -411,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn skip_leaves_itself_and_the_next_command_without_a_reply() {
+    fn client_reply_skip_suppresses_its_own_and_the_next_reply() {
         let mut session = Session {
             reply_mode: ReplyMode::SkipNext,
             ..Session::default()
@@ -427,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_keeps_what_the_connection_is_and_forgets_what_the_client_chose() {
+    fn reset_keeps_connection_identity_and_clears_client_options() {
         let mut session = Session::new(7, "c:1".into(), "s:2".into(), true);
         session.db = Db(3);
         session.protocol = Protocol::Resp3;

@@ -1,4 +1,4 @@
-//! A command's declaration, and what follows from it.
+//! Command declarations, and the properties derived from them.
 
 use bytes::Bytes;
 
@@ -20,140 +20,116 @@ use crate::base::num::parse_i64;
 use crate::model::{Draft, View};
 use crate::ring::Slot;
 
-/// The declaration of a command or subcommand. Built with the `const` methods below, so that a table reads as a table.
+/// The declaration of a command or subcommand. The `const` builder methods keep command tables compact.
 #[derive(Debug, Clone, Copy)]
 pub struct Spec {
-    /// Upper case; a subcommand's own name without its container's.
+    /// The upper-case name. For a subcommand, it excludes the parent's name.
     pub name: &'static str,
     /// The container's name for a subcommand (`CLIENT`), else empty.
     pub container: &'static str,
-    /// What stands after the name, in the notation of Redis' documentation: `key value [NX | XX] [GET]`.
+    /// The arguments, in the notation of Redis' documentation: `key value [NX | XX] [GET]`.
     pub syntax: &'static str,
-    /// One sentence.
+    /// A one-sentence description.
     pub summary: &'static str,
-    /// The version of Redis that brought it (or of this store, for its own commands).
+    /// The Redis version that introduced the command, or the redynamo version for its own commands.
     pub since: &'static str,
-    /// In the notation of Redis' documentation.
+    /// The time complexity, as in Redis' documentation.
     pub complexity: &'static str,
-    /// Its family.
     pub group: Group,
     /// Number of arguments, name included; negative for "at least".
     pub arity: i16,
     /// Redis' command flags.
     pub flags: Flags,
-    /// Where its keys stand.
+    /// The positions of the key arguments.
     pub keys: Keys,
-    /// How it runs.
     pub run: Handler,
-    /// What it does with keys of several partitions.
+    /// How the command runs when its keys span partitions.
     pub across: Across,
-    /// Its subcommands, if it is a container.
+    /// The subcommands, if any.
     pub children: &'static [Spec],
-    /// What is done to the keys, in the words of Redis' key specifications: for all of them, or for one after the other
-    /// where these differ, the last for all that follow. Empty for what flags imply.
+    /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
+    /// from `flags`.
     pub access: &'static [&'static [&'static str]],
-    /// Redis' command tips, but for those that follow from `across`.
+    /// Redis' command tips, except those derived from `across`.
     pub tips: &'static [&'static str],
-    /// ACL categories, where they are not those of its family; what follows from flags is added.
+    /// Overrides the family's ACL categories. Categories implied by `flags` are still added.
     pub categories: Option<&'static [&'static str]>,
-    /// Since which version it is deprecated, and what to use instead.
+    /// The version that deprecated the command, and its replacement.
     pub deprecated: Option<(&'static str, &'static str)>,
-    /// Whether it is for machines only: COMMAND DOCS says `syscmd`.
+    /// Whether `COMMAND DOCS` marks the command as internal (`syscmd`).
     pub internal: bool,
     /// How the command blocks; `None` if it never does.
     pub waits: Option<&'static Waits>,
-    /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it never
-    /// runs over the rows of one partition. None for nearly all, which never do.
+    /// Tests whether a call reads keys that its arguments do not name, as `SORT` with patterns does. Such a call never runs on a
+    /// single partition.
     pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
-    /// How a command with a [`Handler::Cluster`] runs over a draft that has its keys.
+    /// An alternative to the [`Handler::Cluster`] handler, used when one draft already covers all keys of the command.
     pub in_draft: Option<WriteFn>,
-    /// Whether it asks about keys without using them: OBJECT IDLETIME takes no notice of it.
+    /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
     pub no_touch: bool,
-    /// What it touches beside its keys and the connection's database.
+    /// The channels or other databases that the command accesses.
     pub reach: Reach,
-    /// Its keyspace events. Every write over rows has them.
+    /// The keyspace events. Required for every command that writes rows.
     pub events: Option<Events>,
-    /// Its fallback for keys of several partitions, where it cannot be a step.
+    /// The fallback when the keys span partitions and the command cannot run as one atomic step.
     pub key_by_key: KeyByKey,
-    /// Its behaviour in a transaction.
     pub in_multi: InMulti,
-    /// Its behaviour in a script.
     pub in_script: InScript,
-    /// Its secret arguments.
+    /// The arguments to redact in logs.
     pub secrets: Secrets,
-    /// Its access to keys, where options decide that.
+    /// Overrides `access` for commands whose key access depends on their options.
     pub access_of_call: Option<AccessOfCall>,
-    /// The types of those arguments whose names would suggest another.
+    /// Overrides the argument types that are inferred from argument names.
     pub argument_kinds: &'static [(&'static str, ArgumentKind)],
     /// One bit for each [`Mark`].
     pub marks: u32,
 }
 
-/// What a call with these arguments does to its keys, in the words of [`Spec::access`].
+/// Returns the key specification flags for specific arguments; see [`Spec::access`].
 pub type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
 
-/// What a command touches beside its keys and the connection's database; its user needs the right to that.
+/// The channels or other databases that a command accesses, for ACL checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// Nothing.
     None,
-    /// The channel that its first argument names.
+    /// The first argument is a channel.
     Channel,
-    /// The channels that all its arguments name.
+    /// All arguments are channels.
     Channels,
-    /// All channels that its arguments fit.
+    /// All arguments are channel patterns.
     ChannelPatterns,
-    /// The databases that numbers name, from this argument on.
+    /// Numeric arguments from this position on are database numbers.
     DatabasesFrom(usize),
-    /// All databases.
     AllDatabases,
 }
 
-/// Families, named as in Redis' documentation.
+/// Command families, named as in Redis' documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Group {
-    /// `string`
     String,
-    /// `hash`
     Hash,
-    /// `set`
     Set,
-    /// `list`
     List,
-    /// `sorted-set`
     SortedSet,
-    /// `geo`
     Geo,
-    /// `stream`
     Stream,
-    /// `bitmap`
     Bitmap,
-    /// `hyperloglog`
     Hyperloglog,
-    /// `json`
     Json,
-    /// `bf`
     Bloom,
-    /// `generic`
     Generic,
-    /// `connection`
     Connection,
-    /// `pubsub`
     PubSub,
-    /// `transactions`
     Transactions,
-    /// `scripting`
     Scripting,
-    /// `server`
     Server,
-    /// `cluster`
     Cluster,
-    /// `dynamo`: this store's own.
+    /// Commands specific to redynamo.
     Dynamo,
 }
 
 impl Group {
-    /// Its name in COMMAND DOCS.
+    /// Returns the group's name in `COMMAND DOCS`.
     pub const fn name(self) -> &'static str {
         match self {
             Group::String => "string",
@@ -179,7 +155,7 @@ impl Group {
     }
 }
 
-/// Parses the options of a prefix. `Prefixed` calls it, and looks up the command behind them.
+/// Parses the options of a prefix command such as `DYNAMO.WITH`. `Prefixed` then looks up the command that follows them.
 pub type PrefixOptions = fn(&Call) -> Result<(Quorum, usize), CommandError>;
 
 pub type ReadFn = fn(&Call, &mut View) -> Answer;
@@ -190,44 +166,40 @@ pub type ClusterFn = fn(&Call, &Session) -> Result<ClusterCall, CommandError>;
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Handler {
-    /// On the connection: it may change the session.
+    /// Runs on the connection, and may change the session.
     Session(fn(&Call, &mut Session, &dyn Host) -> Answer),
-    /// On this node: it reads or changes what the node is.
+    /// Reads or changes the local node's state.
     Node(NodeFn),
-    /// On rows that it does not change.
+    /// Reads rows.
     Read(ReadFn),
-    /// On rows that it may change.
+    /// Reads and writes rows.
     Write(WriteFn),
-    /// On many partitions or nodes: the function only parses the request.
+    /// Runs on many partitions or nodes. The function only parses the request.
     Cluster(ClusterFn),
-    /// As a prefix: the function returns the quorum for the following command, and that command's
-    /// position.
+    /// Wraps another command. The function returns that command's quorum and position.
     Prefix(PrefixOptions),
-    /// As a script: the function returns which script is called, and with which keys.
+    /// Runs a script. The function identifies the script and its keys.
     Script(fn(&Call) -> Result<ScriptCall, CommandError>),
-    /// Only its subcommands run.
+    /// Only groups subcommands, and has no handler.
     Container,
 }
 
-/// What is asked of many partitions or nodes.
+/// A request that involves many partitions or nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ClusterCall {
-    /// Keys from `cursor` on, about `count` of them.
+    /// Returns about `count` keys, starting at `cursor`.
     Scan {
-        /// A token, 0 to begin.
+        /// An opaque cursor; 0 starts a new scan.
         cursor: u64,
-        /// Only keys that match.
         pattern: Option<Bytes>,
-        /// Only keys of this kind, by Redis' name for it in lower case.
+        /// Filters by Redis type name, in lower case.
         kind: Option<Bytes>,
-        /// How many to look at.
+        /// The number of keys to examine.
         count: u64,
     },
-    /// All keys that match.
+    /// Returns all keys that match the pattern.
     Keys(Bytes),
-    /// How many keys there are.
     DbSize,
-    /// Any one key.
     RandomKey,
     /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
@@ -236,74 +208,69 @@ pub enum ClusterCall {
     /// Copies `source` to another name, possibly in another database. Replies 1, or 0 if the source
     /// is absent or the destination may not be replaced.
     CopyTo {
-        /// A key of this database.
+        /// A key in the current database.
         source: Bytes,
-        /// Its other name.
         destination: Bytes,
-        /// The database of the other name; the executor knows how many there are.
+        /// The destination database. Its range is checked at execution.
         db: Db,
         /// Whether an existing destination is replaced.
         replace: bool,
     },
-    /// A key to another database: copied unless something is in the way, then removed here. Answers 1 or 0.
+    /// Moves a key to another database, unless it exists there. Replies 1 or 0.
     Move {
-        /// A key of this database.
+        /// A key in the current database.
         key: Bytes,
-        /// Where it goes; never the database it is in.
+        /// The destination, which differs from the current database.
         db: Db,
     },
-    /// Keys to another server.
+    /// Transfers keys to another server.
     Migrate(Box<Migration>),
-    /// What keys are now, to be compared by EXEC.
+    /// Records the keys' current state, for comparison at `EXEC`.
     Watch(Vec<Bytes>),
     /// How many keys a slot has.
     CountInSlot(Slot),
-    /// Some keys of a slot.
+    /// Returns up to `count` keys of a hash slot.
     KeysInSlot {
-        /// Which.
         slot: Slot,
-        /// At most so many.
         count: usize,
     },
-    /// The subscribers of channels.
+    /// A `PUBSUB` query across nodes.
     Listening(Listening),
-    /// About the scripts that the cluster knows.
+    /// A `SCRIPT` or `FUNCTION` subcommand.
     Scripts(AboutScripts),
     /// The status of all nodes.
     Status,
     /// Preference list of a key and what each replica holds.
     Where(Bytes),
-    /// Whether this node deletes expired keys in the background.
+    /// Turns background deletion of expired keys on or off on this node.
     SetReaping(bool),
-    /// Holds up this node's clients for a time.
+    /// Pauses this node's clients (`DEBUG SLEEP`).
     Sleep {
-        /// The duration in milliseconds.
         ms: u64,
     },
-    /// How many other replicas have this connection's last write.
+    /// Waits until other replicas have this connection's last write.
     Wait {
-        /// How many to wait for.
+        /// The number of replicas to wait for.
         replicas: i64,
-        /// For how long, in milliseconds; 0 for ever.
+        /// 0 waits indefinitely.
         timeout_ms: u64,
     },
-    /// How many replicas have this connection's last write on disk.
+    /// Waits until replicas have this connection's last write on disk.
     WaitAof {
         /// 1 to wait for this node's own disk.
         local: i64,
-        /// How many other replicas.
+        /// The number of other replicas to wait for.
         replicas: i64,
-        /// For how long, in milliseconds; 0 for ever.
+        /// 0 waits indefinitely.
         timeout_ms: u64,
     },
 }
 
-/// Where keys stand among the arguments (the name is argument 0).
+/// The positions of a command's keys. The command name is argument 0.
 #[derive(Debug, Clone, Copy)]
 pub enum Keys {
-    /// There are none.
     None,
-    /// From `first` to `last` (counted from the end if negative: -1 is the last argument), every `step`-th.
+    /// Every `step`-th argument from `first` to `last`. A negative `last` counts from the end: -1 is the last argument.
     Range {
         /// Position of the first key.
         first: usize,
@@ -312,21 +279,21 @@ pub enum Keys {
         /// Distance between keys.
         step: usize,
     },
-    /// As many as argument `at` says, behind it.
+    /// Argument `at` gives the number of keys that follow it.
     Counted {
-        /// Where their number stands.
+        /// Position of the key count.
         at: usize,
-        /// Whether the first argument is a key as well: where the answer goes.
+        /// Whether the first argument is an additional destination key.
         beside: bool,
     },
-    /// As the function finds them, for commands whose key positions depend on other arguments; and as clients are told to.
+    /// Key positions depend on other arguments. The function computes them, and the list describes them to clients.
     Found(fn(&[Bytes]) -> Vec<usize>, &'static [KeySearch]),
 }
 
 impl Keys {
     /// One key, the first argument.
     pub const FIRST: Keys = Keys::at(1);
-    /// Their number, then the keys.
+    /// A key count, followed by the keys.
     pub const COUNTED: Keys = Keys::Counted {
         at: 1,
         beside: false,
@@ -383,7 +350,7 @@ impl Keys {
         }
     }
 
-    /// The one key of a command that has exactly one, without an allocation.
+    /// Returns the key of a single-key command, without allocating.
     pub fn single<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
         match *self {
             Keys::Range { first, last, .. } if last == first as isize => args.get(first),
@@ -420,9 +387,9 @@ flags! {
     ADMIN = 3 "admin",
     /// Publish and subscribe.
     PUBSUB = 4 "pubsub",
-    /// Not from scripts.
+    /// Not allowed in scripts.
     NOSCRIPT = 5 "noscript",
-    /// May wait.
+    /// May block the client.
     BLOCKING = 6 "blocking",
     /// Allowed while loading.
     LOADING = 7 "loading",
@@ -432,19 +399,19 @@ flags! {
     SKIP_MONITOR = 9 "skip_monitor",
     /// Not in the slow log.
     SKIP_SLOWLOG = 10 "skip_slowlog",
-    /// Answers fast: O(1) or O(log N).
+    /// Runs in O(1) or O(log N) time.
     FAST = 11 "fast",
     /// Allowed before AUTH.
     NO_AUTH = 12 "no_auth",
-    /// Not inside MULTI.
+    /// Not allowed inside `MULTI`.
     NO_MULTI = 13 "no_multi",
     /// Key positions depend on other arguments.
     MOVABLEKEYS = 14 "movablekeys",
     /// Allowed while a script runs too long.
     ALLOW_BUSY = 15 "allow_busy",
-    /// Not while loading asynchronously.
+    /// Not allowed during asynchronous loading.
     NO_ASYNC_LOADING = 16 "no_async_loading",
-    /// Its keys may be none.
+    /// May be called without keys.
     NO_MANDATORY_KEYS = 17 "no_mandatory_keys",
     /// Implies ASKING.
     ASKING = 18 "asking",
@@ -457,7 +424,7 @@ impl Flags {
         .and(Flags::LOADING)
         .and(Flags::STALE);
 
-    /// Both sets together.
+    /// Returns the union of both sets.
     pub const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
@@ -536,13 +503,12 @@ impl Spec {
         self
     }
 
-    /// Adds flags.
     pub const fn flags(mut self, flags: Flags) -> Spec {
         self.flags = self.flags.and(flags);
         self
     }
 
-    /// Sets where keys stand.
+    /// Sets the key positions.
     pub const fn keys(mut self, keys: Keys) -> Spec {
         self.keys = keys;
         if matches!(keys, Keys::Counted { .. } | Keys::Found(..)) {
@@ -551,27 +517,27 @@ impl Spec {
         self
     }
 
-    /// Lets each partition answer for its own keys.
+    /// Lets the command run separately on each partition's keys; `combine` merges the replies.
     pub const fn split(mut self, combine: Combine) -> Spec {
         self.across = Across::Split(combine);
         self
     }
 
-    /// Makes it a subcommand of `container`.
+    /// Declares the command as a subcommand of `container`.
     pub const fn of(mut self, container: &'static str) -> Spec {
         self.container = container;
         self.arity += self.arity.signum();
         self
     }
 
-    /// Gives a container its subcommands.
+    /// Sets the subcommands.
     pub const fn children(mut self, children: &'static [Spec]) -> Spec {
         self.children = children;
         self
     }
 
-    /// Sets what is done to the keys: `RO`, `RW`, `OW` or `RM`, then `access`, `update`, `insert`, `delete`. One list for
-    /// all keys, or one for each.
+    /// Sets the key specification flags: `RO`, `RW`, `OW` or `RM`, then `access`, `update`, `insert` or `delete`. Takes one list
+    /// for all keys, or one per key.
     pub const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
         self.access = access;
         self
@@ -583,13 +549,13 @@ impl Spec {
         self
     }
 
-    /// Sets ACL categories other than those of its family.
+    /// Overrides the family's ACL categories.
     pub const fn categories(mut self, categories: &'static [&'static str]) -> Spec {
         self.categories = Some(categories);
         self
     }
 
-    /// Marks it as deprecated since a version, with what to use instead.
+    /// Marks the command as deprecated, and names its replacement.
     pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
         self.deprecated = Some((since, instead));
         self
@@ -601,72 +567,70 @@ impl Spec {
         self
     }
 
-    /// Says when it looks at keys that its arguments do not name.
+    /// Sets the test for whether a call reads keys that its arguments do not name.
     pub const fn reads_undeclared_keys(mut self, reads_undeclared_keys: fn(&Call) -> bool) -> Spec {
         self.reads_undeclared_keys = Some(reads_undeclared_keys);
         self
     }
 
-    /// Says how it runs over a draft, where its own handler only parses.
+    /// Adds a handler that runs over a draft, for a command whose main handler only parses.
     pub const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(run);
         self
     }
 
-    /// How it runs as a part of one step: in a transaction, in a script, or on a node that has all keys.
+    /// Returns the handler to use within an atomic step: in a transaction, in a script, or on a node that has all keys.
     pub fn in_step(&self) -> Handler {
         self.in_draft.map_or(self.run, Handler::Write)
     }
 
-    /// Marks it as one that asks about keys without using them.
+    /// Declares that the command inspects keys without resetting their idle time.
     pub const fn no_touch(mut self) -> Spec {
         self.no_touch = true;
         self
     }
 
-    /// Says what it touches beside its keys.
+    /// Declares the channels or other databases that the command accesses.
     pub const fn reach(mut self, reach: Reach) -> Spec {
         self.reach = reach;
         self
     }
 
-    /// Sets its keyspace events. Every write over rows has them.
+    /// Sets the keyspace events. Required for every command that writes rows.
     pub const fn events(mut self, events: Events) -> Spec {
         self.events = Some(events);
         self
     }
 
-    /// Sets its fallback for keys of several partitions.
+    /// Sets the non-atomic fallback for keys that span partitions.
     pub const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
         self.key_by_key = key_by_key;
         self
     }
 
-    /// Sets its behaviour in a transaction.
     pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
         self.in_multi = in_multi;
         self
     }
 
-    /// Sets its behaviour in a script.
     pub const fn in_script(mut self, in_script: InScript) -> Spec {
         self.in_script = in_script;
         self
     }
 
-    /// Sets its secret arguments.
+    /// Sets the arguments to redact in logs.
     pub const fn secrets(mut self, secrets: Secrets) -> Spec {
         self.secrets = secrets;
         self
     }
 
-    /// Sets its access to keys, where options decide that.
+    /// Sets a function that derives the key access flags from a call's options.
     pub const fn access_of_call(mut self, access_of_call: AccessOfCall) -> Spec {
         self.access_of_call = Some(access_of_call);
         self
     }
 
-    /// Sets the types of those arguments whose names would suggest another.
+    /// Overrides the argument types that are inferred from argument names.
     pub const fn argument_kinds(
         mut self,
         argument_kinds: &'static [(&'static str, ArgumentKind)],
@@ -675,29 +639,27 @@ impl Spec {
         self
     }
 
-    /// Adds a mark.
     pub const fn mark(mut self, mark: Mark) -> Spec {
         self.marks |= 1 << mark as u32;
         self
     }
 
-    /// Whether it has a mark.
     pub const fn has(&self, mark: Mark) -> bool {
         self.marks & (1 << mark as u32) != 0
     }
 
-    /// Whether `CLIENT PAUSE WRITE` holds it and read-only scripts refuse it.
+    /// Returns whether `CLIENT PAUSE WRITE` delays the command and read-only scripts reject it.
     pub const fn counts_as_write(&self) -> bool {
         self.flags.has(Flags::WRITE) || self.has(Mark::CountsAsWrite)
     }
 
-    /// Marks it as for machines only.
+    /// Marks the command as a system command (`syscmd`).
     pub const fn internal(mut self) -> Spec {
         self.internal = true;
         self
     }
 
-    /// `get`, or `client|id` for a subcommand: as in errors, statistics and COMMAND.
+    /// Returns the name used in errors, statistics and `COMMAND`, such as `get` or `client|id`.
     pub fn full_name(&self) -> String {
         let own = self.name.to_lowercase();
         if self.container.is_empty() {
@@ -707,8 +669,8 @@ impl Spec {
         }
     }
 
-    /// Whether `count` arguments, name included, are allowed. Keys that come with values must come in whole pairs: so
-    /// that half a pair is refused before a command is split.
+    /// Returns whether `count` arguments, including the name, are valid. Incomplete key-value pairs are rejected here, before the
+    /// command is split by partition.
     pub fn allows(&self, count: usize) -> bool {
         let whole = match self.keys {
             Keys::Range {

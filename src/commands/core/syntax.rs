@@ -1,36 +1,33 @@
-//! The syntax of a command, in the notation of Redis' documentation, taken apart into the arguments of COMMAND DOCS.
+//! Parses a command's syntax string, in the notation of Redis' documentation, into the arguments of `COMMAND DOCS`.
 //!
-//! `[…]` may be left out, `a | b` is one of several, `<…>` holds a choice together, words in capitals stand for
-//! themselves and the rest for values, `[x ...]` after an `x` is more of it. A word in capitals takes the value after
-//! it; where it opens a bracket or an alternative, it takes all that follows.
+//! `[…]` is optional, `a | b` is a choice, `<…>` groups a choice, and `x [x ...]` is a repetition. Upper-case words are literal
+//! tokens; other words are values. A token applies to the next value or, at the start of a bracket or alternative, to the whole
+//! remainder.
 
 use super::spec::{Group, Keys, Spec};
 
-/// What kind of thing an argument is.
+/// An argument's type in `COMMAND DOCS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArgumentKind {
-    /// Any bytes.
     String,
     /// A 64-bit integer.
     Integer,
-    /// A float.
     Double,
-    /// A key.
     Key,
     /// A glob.
     Pattern,
     /// Seconds or milliseconds since the epoch.
     UnixTime,
-    /// A word that stands for itself.
+    /// A literal keyword without a value.
     PureToken,
-    /// One of its arguments.
+    /// A choice among the nested arguments.
     OneOf,
-    /// All of its arguments, in order.
+    /// A sequence of nested arguments.
     Block,
 }
 
 impl ArgumentKind {
-    /// Its name in COMMAND DOCS.
+    /// Returns the type's name in `COMMAND DOCS`.
     pub fn name(self) -> &'static str {
         match self {
             ArgumentKind::String => "string",
@@ -46,26 +43,23 @@ impl ArgumentKind {
     }
 }
 
-/// An argument.
+/// An argument as described by `COMMAND DOCS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Argument {
     /// Its name, in lower case.
     pub name: String,
-    /// What kind of thing it is.
     pub kind: ArgumentKind,
-    /// The word before it, or the word it is.
+    /// The keyword that precedes the value, or that is the whole argument.
     pub token: Option<&'static str>,
-    /// It may be left out.
     pub optional: bool,
-    /// It may be repeated.
     pub multiple: bool,
-    /// Its word is repeated with it.
+    /// Whether the token is repeated before each value.
     pub multiple_token: bool,
-    /// What a choice or block consists of.
+    /// The nested arguments of a choice or block.
     pub arguments: Vec<Argument>,
 }
 
-/// The arguments of a command; an unfinished bracket ends with the text.
+/// Parses a command's syntax string. An unclosed bracket extends to the end.
 pub fn parse(spec: &Spec) -> Vec<Argument> {
     let mut words = words(spec.syntax).into_iter();
     let nodes = alternatives(&mut words)
@@ -75,7 +69,7 @@ pub fn parse(spec: &Spec) -> Vec<Argument> {
     Builder { spec }.sequence(&nodes)
 }
 
-/// A piece of syntax.
+/// A node of the syntax tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Node {
     Word(&'static str),
@@ -92,7 +86,7 @@ impl Node {
         }
     }
 
-    /// Whether a word of its own comes first, also where all of it may be left out.
+    /// Returns whether the node begins with a literal token, even inside optional brackets.
     fn has_token(&self) -> bool {
         match self {
             Node::Optional(all) => all
@@ -103,12 +97,12 @@ impl Node {
     }
 }
 
-/// Whether a word stands for itself: capitals, digits and signs, or a sign alone.
+/// Returns whether a word is a literal token, that is, has no lower-case letters.
 fn is_token(word: &str) -> bool {
     !word.bytes().any(|byte| byte.is_ascii_lowercase())
 }
 
-/// Words, and brackets as words of their own.
+/// Splits a syntax string into words, brackets and bars.
 fn words(syntax: &'static str) -> Vec<&'static str> {
     let mut words = Vec::new();
     for mut chunk in syntax.split_whitespace() {
@@ -123,7 +117,7 @@ fn words(syntax: &'static str) -> Vec<&'static str> {
     words
 }
 
-/// Alternatives up to the bracket that ends them.
+/// Parses `|`-separated alternatives up to the closing bracket.
 fn alternatives(words: &mut impl Iterator<Item = &'static str>) -> Vec<Vec<Node>> {
     let mut all = Vec::new();
     let mut nodes = Vec::new();
@@ -141,13 +135,12 @@ fn alternatives(words: &mut impl Iterator<Item = &'static str>) -> Vec<Vec<Node>
     all
 }
 
-/// Makes arguments of a command's pieces.
+/// Converts a syntax tree to argument descriptions.
 struct Builder<'a> {
     spec: &'a Spec,
 }
 
 impl Builder<'_> {
-    /// Arguments one after the other.
     fn sequence(&self, nodes: &[Node]) -> Vec<Argument> {
         let mut out = Vec::new();
         let mut rest = nodes;
@@ -177,7 +170,7 @@ impl Builder<'_> {
         out
     }
 
-    /// `[x ...]`: more of what stands before it, or an argument of its own that may be repeated.
+    /// Converts `[x ...]`: a repetition of the preceding `x` if there is one, otherwise an optional repeatable argument.
     fn repeat(&self, body: &[Node], out: &mut Vec<Argument>) {
         let body = self.sequence(body);
         let before = out.len().saturating_sub(body.len());
@@ -201,7 +194,7 @@ impl Builder<'_> {
         });
     }
 
-    /// One of several, or the only one.
+    /// Converts alternatives to a `OneOf` argument. A single alternative is not wrapped.
     fn choice(&self, all: &[Vec<Node>]) -> Argument {
         let multiple = all.len() > 1
             && all
@@ -218,7 +211,7 @@ impl Builder<'_> {
         }
     }
 
-    /// All of an alternative as one argument.
+    /// Converts one alternative to a single argument.
     fn alternative(&self, nodes: &[Node]) -> Argument {
         let Some((token, values)) = nodes
             .split_first()
@@ -329,7 +322,7 @@ const INTEGERS: &[&str] = &[
     "version",
 ];
 
-/// Whether a word in capitals takes what follows it as its value.
+/// Returns whether this node can be the value of a preceding token.
 fn takes(value: &Node) -> bool {
     match value {
         Node::Word(word) => !is_token(word),
@@ -365,7 +358,7 @@ fn with_token(token: &'static str, values: Vec<Argument>) -> Argument {
     }
 }
 
-/// One argument of several.
+/// Wraps several arguments in a block, or returns the only one.
 fn together(mut arguments: Vec<Argument>) -> Argument {
     if arguments.len() == 1 {
         arguments.remove(0)
@@ -398,7 +391,7 @@ mod tests {
     use crate::commands::core::spec::{Group, Handler};
     use crate::commands::everything;
 
-    /// Arguments in short: `?` optional, `*` repeated, `**` with its word, `TOKEN:name(kind)`.
+    /// Formats arguments compactly as `TOKEN:name.kind`, with `?` for optional, `*` for repeated and `**` for a repeated token.
     fn short(arguments: &[Argument]) -> String {
         let one = |argument: &Argument| {
             let mut text = String::new();
@@ -431,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn values_options_and_choices() {
+    fn parses_values_optional_arguments_and_choices() {
         check("", "");
         check("key value", ":key.k :value.s");
         check("[message]", "?:message.s");
@@ -448,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions() {
+    fn parses_repeated_arguments() {
         check("key [key ...]", "*:key.k");
         check("key value [key value ...]", "*(:key.k :value.s)");
         check("command [arg ...]", ":command.s ?*:arg.s");
@@ -462,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn words_take_what_belongs_to_them() {
+    fn keywords_bind_to_the_values_that_follow_them() {
         check(
             "R index W name command [arg ...]",
             "R:index.i W:name.s :command.s ?*:arg.s",
@@ -484,14 +477,14 @@ mod tests {
     }
 
     #[test]
-    fn brackets_left_open_do_not_trouble_the_reader() {
+    fn parser_tolerates_unbalanced_brackets() {
         check("[a <b", "?(:a.s :b.s)");
         check("a ] b", ":a.s");
         check("... [...] >", "*()");
     }
 
     #[test]
-    fn every_declared_syntax_is_whole() {
+    fn every_declared_syntax_has_balanced_brackets() {
         for spec in everything() {
             let count = |bracket: char| spec.syntax.matches(bracket).count();
             assert_eq!(

@@ -4,8 +4,8 @@
 //! data. Inside a transaction that reply is final. Elsewhere the connection blocks as the
 //! declaration says: see `replication/blocking/waiting.rs`.
 //!
-//! A command whose meaning depends on when it was called (`$` of XREAD) answers `Reply::NotYet`, with the arguments to
-//! use from then on.
+//! A command whose meaning depends on the time of the call (`$` in `XREAD`) returns `Reply::NotYet` with resolved arguments for
+//! its retries.
 
 use std::time::Duration;
 
@@ -17,20 +17,20 @@ use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
 use crate::resp::Arguments;
 
-/// How a command waits.
+/// The blocking behaviour of a command.
 #[derive(Debug, Clone, Copy)]
 pub struct Waits {
-    /// For how long; none if it does not wait as it was called.
+    /// Returns the timeout, or `None` if this call does not block.
     pub timeout: fn(&Call) -> Result<Option<BlockTimeout>, CommandError>,
-    /// Where among its arguments the keys stand that it waits for, in their order.
+    /// Returns the positions of the keys to block on, in order.
     pub keys: fn(&Call) -> Vec<usize>,
     /// The type that a key must hold to wake the client; `None` if any change wakes it, including
     /// deletion.
     pub kind: Option<Kind>,
-    /// For a command that may find nothing in a key of that type: a hash of what it asks for. When one client finds nothing, others
-    /// with the same hash are not woken.
+    /// Hashes the query, for commands that may find no data in an existing key. When one client finds none, other clients with
+    /// the same hash are not woken.
     pub question: Option<fn(&Call) -> u128>,
-    /// After how long to try again although no key has changed, if time alone can give the command data.
+    /// Returns a retry interval for commands whose data can become available through elapsed time alone.
     pub retry_after: fn(&Call) -> Option<Duration>,
     /// Builds the command to retry for the one key that became ready.
     pub alone: fn(&Call, usize) -> Arguments,
@@ -50,7 +50,7 @@ impl Waits {
     }
 }
 
-/// The call with one of its keys alone, of which the number stands at `number`.
+/// Rewrites the call to name only the key at position `at`. `number` is the position of `numkeys`.
 pub fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     let keys = call.spec.keys.positions(call.args).len();
     with_arguments(
@@ -64,23 +64,21 @@ pub fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError
     BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
 }
 
-/// For how long a client waits.
+/// How long a client blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockTimeout {
-    /// Until there is something.
     Endless,
-    /// So long.
     For(Duration),
 }
 
 impl BlockTimeout {
-    /// A timeout in seconds, which may have a fraction; 0 is for ever.
+    /// Parses a timeout in fractional seconds; 0 means no limit.
     pub fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
         BlockTimeout::of((seconds * 1000.0).ceil())
     }
 
-    /// A timeout in milliseconds; 0 is for ever.
+    /// Parses a timeout in milliseconds; 0 means no limit.
     pub fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let ms = crate::base::num::parse_i64(arg)
             .ok_or("ERR timeout is not an integer or out of range")?;
@@ -99,7 +97,7 @@ impl BlockTimeout {
     }
 }
 
-/// The arguments of a call with others in place of some of them.
+/// Returns the call's arguments with those in `range` replaced by `instead`.
 pub fn with_arguments(
     call: &Call,
     range: std::ops::Range<usize>,
@@ -118,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_and_refused_as_in_redis() {
+    fn blocking_timeouts_are_parsed_and_validated_as_in_redis() {
         let ms = |ms| Ok(BlockTimeout::For(Duration::from_millis(ms)));
         for (arg, timeout) in [
             ("0", Ok(BlockTimeout::Endless)),

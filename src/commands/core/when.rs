@@ -1,15 +1,15 @@
-//! Times as clients give them: `EX`, `PX`, `EXAT`, `PXAT`, and the arguments of the EXPIRE family.
+//! Parsing of expiry times: `EX`, `PX`, `EXAT`, `PXAT`, and the arguments of the `EXPIRE` family.
 
 use super::call::int;
 use super::errors::{CommandError, invalid_expire};
 use super::spec::Spec;
 
-/// How a number is to be read as a time.
+/// The unit and origin of a time argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct When {
-    /// In milliseconds.
+    /// Milliseconds per unit.
     unit: i64,
-    /// Since the epoch; else from now.
+    /// Whether the time counts from the Unix epoch instead of the current time.
     absolute: bool,
 }
 
@@ -35,7 +35,7 @@ impl When {
         absolute: true,
     };
 
-    /// The option that `word` is, in any case.
+    /// Parses `EX`, `PX`, `EXAT` or `PXAT`, ignoring case.
     pub fn option(word: &[u8]) -> Option<When> {
         let options = [
             (&b"EX"[..], When::EX),
@@ -49,10 +49,10 @@ impl When {
             .map(|(_, when)| when)
     }
 
-    /// The time that `arg` is, in milliseconds since the epoch; `now` in the same. It may be negative.
+    /// Converts `arg` to milliseconds since the epoch, the unit of `now`. The result may be negative.
     ///
     /// # Errors
-    /// Not an integer, or beyond the range of 64-bit milliseconds.
+    /// Fails if `arg` is not an integer, or the result overflows 64 bits.
     pub fn time(self, arg: &[u8], now: u64, spec: &Spec) -> Result<i64, CommandError> {
         let scaled = int(arg)?.checked_mul(self.unit);
         let base = if self.absolute {
@@ -65,10 +65,10 @@ impl When {
             .ok_or_else(|| invalid_expire(&spec.full_name()))
     }
 
-    /// The deadline that `arg` is, for commands that take no number below one.
+    /// Converts `arg` to an expiry time, for commands that require a positive argument.
     ///
     /// # Errors
-    /// As for [`When::time`], and for zero and less.
+    /// Fails like [`When::time`], and if `arg` is zero or negative.
     pub fn deadline(self, arg: &[u8], now: u64, spec: &Spec) -> Result<u64, CommandError> {
         let invalid = || invalid_expire(&spec.full_name());
         if int(arg)? <= 0 {
@@ -86,7 +86,7 @@ mod tests {
     const NOW: u64 = 1_000_000;
 
     #[test]
-    fn a_number_is_read_in_its_unit_from_now_or_from_the_epoch() {
+    fn relative_and_absolute_expiry_times_convert_to_unix_milliseconds() {
         let spec = find(b"SET").unwrap();
         for (when, time) in [
             (When::EX, 1_005_000),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_clock_is_refused_in_the_commands_name() {
+    fn out_of_range_expiry_returns_an_error_naming_the_command() {
         let spec = find(b"GETEX").unwrap();
         let invalid = Err(invalid_expire("getex"));
         for (when, arg) in [

@@ -1,7 +1,7 @@
-//! The commands that take a Redis replica from what a key was to what it is.
+//! Generates the commands that update a key on a Redis replica from its old state to its current one.
 //!
-//! They follow from rows, not from the commands of clients: rows also change by merges and repairs, and a merge has a
-//! result that no replay of commands would give.
+//! The commands are derived from changed rows, not from client commands, because merges and repairs produce states that no
+//! command replay would.
 
 use bytes::{Bytes, BytesMut};
 
@@ -18,16 +18,16 @@ use crate::model::{Fault, HeldKind, KeyReader, RowKey, View, Visible};
 use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 
-/// The commands for one region. The replica applies them at once, so it never shows half of a transaction.
+/// The commands for one region. The Redis replica applies them atomically, so it never exposes a partial transaction.
 pub struct Changes {
     version: RdbVersion,
     commands: BytesMut,
-    /// These follow the transaction, which a server that does not know them would discard.
+    /// Sent after `EXEC`, because a server without `HPEXPIREAT` would discard the whole transaction.
     field_expiries: BytesMut,
 }
 
 impl Changes {
-    /// For a replica that takes payloads of this version, if that is known.
+    /// Creates an empty batch for a replica that accepts this RDB version, if known.
     pub fn new(version: Option<RdbVersion>) -> Changes {
         Changes {
             version: version.unwrap_or(RdbVersion::Redis7),
@@ -46,7 +46,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Appends all of them.
+    /// Appends the batch to `out`, wrapped in `MULTI` and `EXEC`.
     pub fn finish(self, db: Db, out: &mut BytesMut) {
         if self.commands.is_empty() {
             return;
@@ -68,7 +68,7 @@ impl Changes {
             return Ok(Patch::Impossible);
         };
         let holds = view.holds(key)?;
-        // A deadline hides elements without changing their rows.
+        // Expiry hides elements without changing their rows.
         let has_expired = (*deadline)
             .min(holds.ends)
             .ms()
@@ -143,7 +143,7 @@ impl Changes {
                 ]);
             }
         }
-        // Redis and Valkey share the command for these, and no payload.
+        // Send field expiries as `HPEXPIREAT`: Redis and Valkey share that command, but no payload format for them.
         if encoded.dropped_expiries > 0
             && let Some(held) = view.open(key, Kind::Hash)?
         {

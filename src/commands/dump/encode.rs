@@ -1,4 +1,4 @@
-//! From the rows of a key to an RDB value, with siblings resolved as plain reads resolve them.
+//! Encodes a key's rows as an RDB value, resolving siblings as ordinary reads do.
 
 use std::sync::Arc;
 
@@ -17,20 +17,18 @@ use crate::model::name::member_of;
 use crate::model::{Element, Fault, HeldKind, KeyReader, RowKey, View, Visible};
 use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
-/// A key as Redis is to have it.
+/// A key encoded for export to Redis.
 #[derive(Debug)]
 pub struct Encoded {
-    /// Its value.
     pub value: EncodedValue,
-    /// When it expires.
     pub expires_ms: Option<u64>,
     /// Whether concurrent values, of the key or of an element, were left out.
     pub had_siblings: bool,
-    /// Hash fields whose expiry the version cannot hold.
+    /// The number of hash field expiries that the RDB version cannot represent.
     pub dropped_expiries: u64,
 }
 
-/// Takes the rows of one key in their stored order. It keeps their encoded form only.
+/// Encodes the rows of one key, supplied in storage order, keeping only the encoded output.
 pub struct KeyEncoder {
     now: u64,
     version: Option<RdbVersion>,
@@ -41,7 +39,8 @@ pub struct KeyEncoder {
 
 struct Collection {
     kind: Kind,
-    /// Elements that are not written yet. A small collection stays here whole, to be put in the order that clients see.
+    /// Elements not yet encoded. A small collection is buffered in full, so that it can be sorted into the order that clients
+    /// see.
     waiting: Vec<Element>,
     writer: CollectionWriter,
     stream: StreamEncoder,
@@ -50,8 +49,8 @@ struct Collection {
 }
 
 impl KeyEncoder {
-    /// An encoder for the key as it is visible at `now`. Without a `version` it writes all but the times at which
-    /// consumers were last active, which are not worth shutting out Redis 7.0 for.
+    /// Creates an encoder for the key as visible at `now`. Without a `version`, it omits only the active times of stream
+    /// consumers, so that Redis 7.0 can load streams.
     pub fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
         KeyEncoder {
             now,
@@ -62,7 +61,7 @@ impl KeyEncoder {
         }
     }
 
-    /// Adds the next row, whose texts are whole, and from which the caller has removed the versions that clears hide.
+    /// Adds the next row. The caller must have loaded its values in full and removed the versions hidden by range tombstones.
     pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::split(row)
             .map(|(tag, _)| tag)
@@ -92,7 +91,7 @@ impl KeyEncoder {
         // The siblings of a Bloom filter are merged, not left out.
         self.had_siblings |=
             tag.role() == RowRole::Element && kind != Kind::Bloom && has_siblings(&cell, self.now);
-        // Of several kinds the greatest answers, and its rows come last.
+        // In a type conflict, reads return the highest-ranked type, whose rows come last.
         self.had_siblings |= self
             .collection
             .take_if(|collection| collection.kind != kind)
@@ -110,7 +109,7 @@ impl KeyEncoder {
         )
     }
 
-    /// The key, unless it is absent.
+    /// Returns the encoded key, or `None` if it does not exist.
     pub fn finish(self) -> Option<Encoded> {
         let text = Visible::of(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
@@ -126,7 +125,7 @@ impl KeyEncoder {
                 )
             })?,
         };
-        // What is visible in spite of a past deadline was written after it, and stays.
+        // Data that is visible despite a past expiry time was written after that time, and does not expire.
         let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
         Some(Encoded {
             value,

@@ -1,4 +1,4 @@
-//! The commands for a list that has changed. Rows are named by positions, and Redis knows only indexes.
+//! Generates Redis commands for a changed list, translating the rows' stable positions into list indexes.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::model::dirty::FormerRows;
 use crate::model::key_reader::PAGE;
 use crate::model::{Fault, HeldKind, KeyReader, RowKey, Span, View, Visible};
 
-/// A position, and the element that is there now.
+/// A list position and its current element.
 type Placed = (Bytes, Bytes);
 
 pub(super) fn list_changes(
@@ -60,7 +60,7 @@ pub(super) fn list_changes(
         .iter()
         .for_each(|(_, element)| out.command(&[b"RPUSH", key, element]));
     if !removed.is_empty() {
-        // Redis removes by value only, so these elements first get one that no other has.
+        // Redis removes inner elements only by value, so first overwrite them with a unique marker.
         let mark = format!("removed:{:016x}{:016x}", view.chance(), view.chance());
         for (marked, position) in (0..).zip(&removed) {
             let index = view.rank(key, held, Kind::List.tag(), position)? + marked;

@@ -1,4 +1,4 @@
-//! The arguments of `MIGRATE`. The server talks to the target.
+//! Parses the arguments of `MIGRATE`. The `server` module performs the transfer.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const OPTIONS: usize = 6;
 
 const DEFAULT_TIMEOUT_MS: u64 = 1000;
 
-/// Each option in upper case, with the positions of its values. The parser, the rights to keys and the logs all go by
-/// this, so that none takes a password for a key.
+/// Yields each option in upper case, with the positions of its values. The parser, ACL checks and logs share this function, so
+/// that none mistakes a password for a key.
 fn options(args: &[Bytes]) -> impl Iterator<Item = (Vec<u8>, Range<usize>)> {
     let mut next = OPTIONS;
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Keys in the forms that Redis takes: `DUMP`, `RESTORE` and `MIGRATE`, and what snapshots and replicas are sent.
+//! Conversion of keys to and from Redis' formats, for `DUMP`, `RESTORE`, `MIGRATE`, snapshots and Redis replicas.
 
 pub mod changes;
 mod encode;
@@ -80,7 +80,7 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .categories(DANGEROUS)
 .secrets(Secrets::Found(migrate::secrets));
 
-/// Encodes a key for a payload, which leaves nothing out.
+/// Encodes a key for `DUMP`, in an RDB version that can represent all its data.
 pub fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
     let version = if super::stream::needs_redis_8(view, key)? {
         RdbVersion::Redis88

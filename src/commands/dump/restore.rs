@@ -1,4 +1,5 @@
-//! `RESTORE`. The value is written while the payload is read; an error drops the draft, so the key stays as it was.
+//! `RESTORE`. The value is written while the payload is parsed. An error discards the uncommitted writes, leaving the key
+//! unchanged.
 
 use bytes::Bytes;
 
@@ -20,12 +21,12 @@ use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
 use crate::rdb::{self, DumpPayload, Item, Type};
 use crate::resp::Reply;
 
-/// The error for a payload whose last ten bytes do not fit.
+/// The error for a payload with a bad version or checksum in its ten-byte footer.
 pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const TOO_LARGE: &str =
     "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
 
-/// What a row takes in a message between nodes, beside its key and data.
+/// The overhead of a row in a peer message, excluding its key and data.
 const ROW_BYTES: usize = 64;
 
 #[derive(Default)]
@@ -126,7 +127,8 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// The items of a payload, as long as their rows fit into one message: a short payload can unfold into very many.
+/// Yields a payload's items, and fails once they exceed the size of one peer message. A short payload can expand to very many
+/// rows.
 fn bounded_items(
     mut payload: DumpPayload,
     key: &[u8],

@@ -1,4 +1,4 @@
-//! `DUMP` and `RESTORE` against each other, and against bad payloads.
+//! Tests of `DUMP` and `RESTORE`: round trips and invalid payloads.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::base::rng::Rng;
 use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 
-/// Commands that make `k`, and one that shows it.
+/// For each value: the commands that create `k`, and a command that reads it.
 const VALUES: &[(&[&str], &str)] = &[
     (&["SET k 40", "INCRBY k 2"], "GET k"),
     (&["PFADD k a b c"], "PFCOUNT k"),
@@ -74,7 +74,7 @@ fn sealed(body: &[u8], version: u16) -> Bytes {
 }
 
 #[test]
-fn every_value_is_restored_in_place_of_every_other() {
+fn restore_replaces_a_value_of_any_type_with_any_other() {
     for (lines, show) in VALUES {
         let mut source = holding(lines);
         for (former, _) in VALUES {
@@ -99,7 +99,7 @@ fn a_bad_payload_leaves_the_key_as_it_was() {
         (sealed(b"\x00\x01a", 999), BAD_FOOTER),
         (sealed(b"\x00\x02a", 9), BAD_FORMAT),
         (sealed(b"\x63\x01a", 9), BAD_FORMAT),
-        // An empty set, and one with a member twice.
+        // An empty set, and a set with a duplicate member.
         (sealed(b"\x02\x00", 9), BAD_FORMAT),
         (sealed(b"\x02\x02\x01a\x01a", 9), BAD_FORMAT),
     ] {
@@ -113,7 +113,7 @@ fn a_bad_payload_leaves_the_key_as_it_was() {
 }
 
 #[test]
-fn a_changed_payload_is_refused_or_gives_a_sound_value() {
+fn mutated_payload_is_rejected_or_restores_a_valid_value() {
     let mut rng = Rng::new(25);
     let mut taken = 0;
     for (lines, show) in VALUES {
@@ -155,7 +155,7 @@ fn a_changed_payload_is_refused_or_gives_a_sound_value() {
 }
 
 #[test]
-fn concurrent_writes_are_dumped_as_reads_answer_them() {
+fn dump_resolves_concurrent_writes_as_reads_do() {
     for (here, there, show, loses) in [
         ("SET k a", "SET k b", "GET k", true),
         ("INCR k", "INCR k", "GET k", false),

@@ -1,9 +1,8 @@
-//! Layouts and their changes: the part of the dynamo family by which nodes join, leave and are
-//! replaced. Every node takes these commands, and its server answers ([`Host::operate`]).
+//! The `DYNAMO` commands that change the cluster layout: joining, leaving and replacing nodes. Any node accepts them and runs
+//! them through [`Host::operate`].
 //!
-//! `DYNAMO LAYOUT STAGE change` prepares a change, `PLAN` shows what all that is staged would move,
-//! `COMMIT` has it happen and `REVERT` drops it. Without `LAYOUT STAGE` (`DYNAMO LEAVE node`) a
-//! change is staged and committed at once.
+//! `DYNAMO LAYOUT STAGE change` stages a change. `PLAN` previews the data movement of the staged changes, `COMMIT` applies them
+//! and `REVERT` discards them. The short form (`DYNAMO LEAVE node`) stages and commits in one command.
 
 use bytes::Bytes;
 
@@ -114,13 +113,13 @@ fn transfers(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     answer(host, OperatorRequest::Layout(OfLayout::Transfers))
 }
 
-/// A change by its name, if there is more.
+/// Parses a layout edit, if any arguments remain.
 fn staged(rest: &mut Cursor) -> Result<Option<LayoutEdit>, CommandError> {
     let name = rest.next_arg().map(|word| word.to_ascii_uppercase());
     name.map(|name| parse(&name, rest)).transpose()
 }
 
-/// The change of this name, with its arguments taken off the front of `rest`.
+/// Parses the layout edit `name`, consuming its arguments from `rest`.
 fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
     let join = |node, weight, zone| Ok(LayoutEdit::Join { node, weight, zone });
     match name {
@@ -161,7 +160,7 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
             } else {
                 Some(number(rest, 1, most)? as u8)
             };
-            // Of 256 that there could be, the last one is the cluster's own.
+            // Database 255 is reserved for the cluster's internal data.
             let db = if rest.take("DB") {
                 Some(Db(number(rest, 0, 254)? as u8))
             } else {
@@ -196,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_the_same_staged_or_in_one_go() {
+    fn staged_and_immediate_layout_commands_parse_to_the_same_edit() {
         let node = || "n-2".to_owned();
         for (words, change) in [
             (
@@ -285,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn layouts_are_shown_unless_something_else_is_asked_for() {
+    fn layout_command_defaults_to_show_and_validates_its_arguments() {
         for (line, expected) in [
             ("DYNAMO LAYOUT", OfLayout::Show),
             ("dynamo.layout show", OfLayout::Show),

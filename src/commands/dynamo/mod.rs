@@ -1,8 +1,8 @@
-//! The dynamo family: what Dynamo has and Redis has not. Siblings and contexts, quorums by connection and by command,
-//! where a key lies.
+//! The `DYNAMO` commands, which have no Redis equivalent: siblings and causal contexts, per-connection and per-command quorums,
+//! and key placement.
 //!
-//! Each is called as a subcommand (`DYNAMO GET key`) or by one dotted word (`DYNAMO.GET key`), for client libraries that
-//! take a command for one word.
+//! Each command has a subcommand form (`DYNAMO GET key`) and a dotted form (`DYNAMO.GET key`), for client libraries that require
+//! one-word names.
 
 pub mod layout;
 pub mod operate;
@@ -107,7 +107,7 @@ pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Handler) 
     Spec::new(name, syntax, Group::Dynamo, run).of("DYNAMO")
 }
 
-/// Where a call's own arguments begin: after one word or two.
+/// Returns the position of the first argument after the one-word or two-word command name.
 pub(super) fn first(call: &Call) -> usize {
     if call.spec.container.is_empty() { 1 } else { 2 }
 }
@@ -134,7 +134,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// What is shown of the versions of a row of `kind`.
+/// Builds the reply fields of `DYNAMO.GET` from a row's versions.
 fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, Reply); 4] {
     let visible = Visible::of(cell.versions(), now);
     [
@@ -158,11 +158,11 @@ fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, 
     ]
 }
 
-/// What a row of `kind` says, as clients know it.
+/// Converts a row's stored value to its client representation.
 fn value_of(kind: Kind, data: Bytes) -> Reply {
     match kind {
         Kind::Stream => Reply::Array(fields(&data)),
-        // Scores are doubles in rows.
+        // Scores are stored as binary doubles.
         Kind::Zset => Reply::Bulk(text_of(of_value(&data))),
         _ => Reply::Bulk(data),
     }
@@ -172,15 +172,15 @@ fn text_of(score: f64) -> Bytes {
     Bytes::copy_from_slice(format_f64(score).as_bytes())
 }
 
-/// An element of a key that a command is about.
+/// The collection element that a command targets.
 struct Of {
     kind: Kind,
-    /// What its row is called; of an element of a list, until that is [settled](Of::settled), its index.
+    /// The element's row name. For a list, this holds the index until [`Of::settled`] resolves it.
     name: Bytes,
 }
 
 impl Of {
-    /// `FIELD field`, `MEMBER member`, `ENTRY id` or `INDEX index`, if there is anything.
+    /// Parses an optional `FIELD field`, `MEMBER member`, `ENTRY id` or `INDEX index`.
     fn parse(rest: &mut Cursor) -> Result<Option<Of>, CommandError> {
         let (kind, name) = if rest.take("FIELD") {
             (Kind::Hash, name_of(rest.expect()?))
@@ -225,7 +225,7 @@ impl Of {
         }
     }
 
-    /// Its row, by which its contexts are named.
+    /// Returns the element's row key, to which its causal contexts are bound.
     fn row(&self, reader: &impl KeyReader, key: &[u8]) -> Bytes {
         RowKey::element(&reader.head_row(key), self.kind.tag(), &self.name)
     }
@@ -241,7 +241,7 @@ impl Of {
     }
 }
 
-/// The live values, the one that a plain GET answers first.
+/// Lists the live values, starting with the one that `GET` returns.
 fn siblings(visible: &Visible, kind: Kind) -> Reply {
     let mut values: Vec<_> = visible.values().collect();
     values.sort_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
@@ -259,7 +259,7 @@ fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> R
     Reply::map(said.into_iter().chain(named(version)).chain(ends))
 }
 
-/// What each run of a counter adds up to. A run is named by the dot that began it.
+/// Lists the subtotal of each run of a counter: a sequence of increments, identified by its first dot.
 fn runs(cell: &Cell) -> Reply {
     let live = cell
         .versions()
@@ -278,7 +278,7 @@ fn runs(cell: &Cell) -> Reply {
     }))
 }
 
-/// A version's dot and stamp.
+/// Returns a version's actor, counter and timestamp as reply fields.
 fn named(version: &Version) -> [(&'static str, Reply); 3] {
     let Dot { actor, counter } = version.dot;
     let stamp = version.stamp.ms();
@@ -303,7 +303,7 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     }
     let context = open(draft, key, call.arg(at + 1))?;
     if matches!(deadline, Deadline::At(at) if at <= draft.now()) {
-        // It would end before it began; a deadline hides no write that came after it.
+        // The expiry time has passed. Delete instead of writing, because an expiry time does not hide later writes.
         draft.remove_with_context(key, &context)?;
         return Ok(Reply::ok());
     }
@@ -323,7 +323,7 @@ fn put_element(
 ) -> Answer {
     let mut of = of.settled(draft, key)?;
     if matches!(of.kind, Kind::Set | Kind::Zset) {
-        // A member of a set says nothing: it is one with a score.
+        // Set members have no value, so writing a `MEMBER` always targets a sorted set.
         of.kind = Kind::Zset;
         value.0 = to_value(parse_f64(&value.0).ok_or(NOT_A_FLOAT)?);
         if value.1 != Deadline::Never {
@@ -386,17 +386,17 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     let context = open(draft, key, call.arg(at + 1))?;
     draft.remove_with_context(key, &context)?;
     if !draft.holds(key)?.parts.is_empty() {
-        // What came since the context was given: a collection counts as one.
+        // The reply is the number of values that survive the deletion. A collection counts as one.
         return Ok(Reply::Int(1));
     }
     let (cell, now) = (draft.cell(key)?, draft.now());
-    // A counter that was never set has no value but is there: one.
+    // A counter that was only ever incremented has no base value, but counts as one value.
     let left =
         Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
     Ok(Reply::Int(signed(left as u64)))
 }
 
-/// The context that a client gave back; `-` and nothing stand for having seen nothing.
+/// Verifies and decodes a client's causal context. `-` and the empty string mean the empty context.
 fn open(draft: &Draft, key: &[u8], text: &Bytes) -> Result<Context, CommandError> {
     if matches!(text.as_ref(), b"" | b"-") {
         return Ok(Context::default());
@@ -432,7 +432,7 @@ fn show_or_set(call: &Call, quorum: &mut Quorum) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Takes `R n`, `W n`, `ZONES n` and `STRICT yes`, in any order, off the front; what is not named stays as it is in `quorum`.
+/// Parses `R n`, `W n`, `ZONES n` and `STRICT yes|no|-` in any order. Omitted options keep their value from `quorum`.
 fn take_settings(rest: &mut Cursor, mut quorum: Quorum) -> Result<Quorum, CommandError> {
     loop {
         if rest.take("STRICT") {
@@ -448,7 +448,7 @@ fn take_settings(rest: &mut Cursor, mut quorum: Quorum) -> Result<Quorum, Comman
     }
 }
 
-/// Takes `R n`, `W n`, `ZONES n`, `STRICT` and `REPORT`, in any order, off the front.
+/// Parses `R n`, `W n`, `ZONES n`, `STRICT` and `REPORT` in any order.
 pub(super) fn take_quorum(rest: &mut Cursor) -> Result<Quorum, CommandError> {
     let mut quorum = Quorum::default();
     loop {
@@ -462,7 +462,7 @@ pub(super) fn take_quorum(rest: &mut Cursor) -> Result<Quorum, CommandError> {
     }
 }
 
-/// Takes one `R n`, `W n` or `ZONES n`; says whether there was one.
+/// Parses one `R n`, `W n` or `ZONES n` option. Returns false if none comes next.
 fn take_replicas(rest: &mut Cursor, quorum: &mut Quorum) -> Result<bool, CommandError> {
     if rest.take("R") {
         quorum.read = replicas(rest.expect()?)?;
@@ -476,7 +476,7 @@ fn take_replicas(rest: &mut Cursor, quorum: &mut Quorum) -> Result<bool, Command
     Ok(true)
 }
 
-/// A number of replicas; `-` for what the database is set to.
+/// Parses a replica count; `-` selects the database's setting.
 fn replicas(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     if arg.as_ref() == b"-" {
         return Ok(None);
@@ -490,7 +490,7 @@ fn replicas(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     )
 }
 
-/// A number of zones; `-` for what the node is set to.
+/// Parses a zone count; `-` selects the node's setting.
 fn zones(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     match replicas(arg) {
         Ok(zones) if zones <= Some(MAX_ZONES) => Ok(zones),
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connections_quorum_is_shown_set_and_given_back_to_the_database() {
+    fn connection_quorum_can_be_shown_set_and_reset() {
         let mut quorum = Quorum::default();
         let unset = || Reply::bulk_static("-");
         let shown = |r: Reply, w: Reply, strict| {
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_that_makes_no_sense_is_refused_and_nothing_set() {
+    fn invalid_quorum_is_rejected_and_changes_nothing() {
         let mut quorum = Quorum {
             read: Some(1),
             write: Some(2),

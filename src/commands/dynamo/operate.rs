@@ -1,5 +1,4 @@
-//! The operator's part of the dynamo family: members, hints, anti-entropy, terms and backups. This
-//! file parses the requests; the server answers them ([`Host::operate`]).
+//! Parses the administrative `DYNAMO` commands: members, hints, anti-entropy, terms and backups. [`Host::operate`] runs them.
 
 use bytes::Bytes;
 
@@ -79,7 +78,7 @@ pub(in crate::commands) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(
     )
     .flags(Flags::ADMIN);
 
-/// How many slow commands are answered unless the client says otherwise.
+/// The default number of entries that `DYNAMO SLOW` returns.
 const DEFAULT_SLOW: usize = 10;
 
 fn nodes(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -161,14 +160,15 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     answer(host, OperatorRequest::Restore(restore))
 }
 
-/// Without this check, a user could restore the rights that were taken from it.
+/// Returns whether the session may run `ACL SETUSER`. Without this check, a user could regain revoked rights by restoring a
+/// backup.
 fn may_set_users(session: &Session, host: &dyn Host) -> bool {
     let args = &["ACL".into(), "SETUSER".into(), session.user.clone()];
     host.find_command(b"acl|setuser")
         .is_some_and(|spec| session.may(&Call { spec, args }, session.db).is_ok())
 }
 
-/// A name, never a path: the client chooses among backups, not among the machine's files.
+/// Validates a backup name. Paths are rejected, so that clients cannot access arbitrary files.
 pub fn names_backup(name: &[u8]) -> bool {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
     (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")
@@ -206,7 +206,7 @@ pub(in crate::commands) fn answer(host: &dyn Host, asked: OperatorRequest) -> An
     host.operate(&asked).map_err(CommandError::from)
 }
 
-/// A short number is a partition's; everything else names a node: ids have 16 digits.
+/// Parses a partition number, or else a node id or name. A 16-digit number is a node id.
 fn scope(arg: &Bytes) -> SyncScope {
     match partition(arg) {
         Ok(partition) if arg.len() < 16 => SyncScope::Partition(partition),
@@ -227,7 +227,7 @@ pub(in crate::commands) mod tests {
     use crate::commands::testing::FakeHost;
     use crate::resp::{Reply, inline};
 
-    /// What a node is asked by a line, or the error.
+    /// Runs a command line and returns the request that it passes to the host.
     pub(in super::super) fn asked(line: &str) -> Result<OperatorRequest, String> {
         let host = FakeHost::default();
         let args = inline::split(line.as_bytes()).unwrap();
@@ -241,7 +241,7 @@ pub(in crate::commands) mod tests {
     }
 
     #[test]
-    fn what_an_operator_types_is_what_the_node_is_asked() {
+    fn admin_commands_parse_to_the_matching_requests() {
         let partition = Partition(12);
         let restore = |how, partial| {
             OperatorRequest::Restore(Restore {
@@ -301,7 +301,7 @@ pub(in crate::commands) mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_not_asked() {
+    fn admin_commands_reject_invalid_arguments() {
         for line in [
             "DYNAMO SYNC PARTITION",
             "DYNAMO SYNC PARTITION x",
@@ -323,7 +323,7 @@ pub(in crate::commands) mod tests {
     }
 
     #[test]
-    fn a_node_that_refuses_says_why() {
+    fn refused_admin_request_returns_the_reason() {
         let host = FakeHost::default();
         host.refuses
             .store(true, std::sync::atomic::Ordering::Relaxed);

@@ -1,6 +1,6 @@
-//! What the families of collections have in common: how members and fields are drawn at random and scanned.
+//! Code shared by collection types: random selection and scanning of members and fields.
 //!
-//! Both go by how they are called in rows: see [`name`]. Any other order needs index rows.
+//! Random selection and scans follow the order of row names: see [`name`]. Any other order needs index rows.
 
 pub mod piece;
 pub mod scored;
@@ -22,7 +22,7 @@ use crate::model::name::{self, HASH_BYTES};
 use crate::model::{Element, Fault, KeyReader, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
-/// The member or field that an element is.
+/// Returns an element's member or field name.
 pub fn member_of(element: &Element) -> Bytes {
     name::member_of(&element.name)
 }
@@ -43,7 +43,7 @@ pub fn all<const N: usize>(
     let mut items = Vec::new();
     match held {
         None => {}
-        // Of how many are left of those that have ended, only a walk can tell.
+        // Streaming needs an exact count, which is unknown without a scan if elements may have expired.
         Some(held) if held.count > READ_AT_ONCE && held.hidden_until.is_none() => {
             return scrolled(view, key, held, (b"", held.count), shape, show);
         }
@@ -91,7 +91,7 @@ pub fn scrolled<const N: usize>(
     )))
 }
 
-/// A number of elements to draw.
+/// How many random elements to select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Draw {
     /// This many distinct elements, or all if there are fewer.
@@ -100,8 +100,7 @@ pub enum Draw {
     Any(u64),
 }
 
-/// Draws random elements of an opened collection. A draw of distinct elements is limited to its
-/// size.
+/// Selects random elements of a collection. A selection of distinct elements is limited to the collection's size.
 pub fn draw(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -110,12 +109,12 @@ pub fn draw(
 ) -> Result<Vec<Element>, Fault> {
     let mut rng = Rng::new(reader.chance());
     match draw {
-        // No dearer than one by one.
+        // Reading the whole collection costs no more than `count` separate lookups.
         Draw::Any(count) if (2..=count).contains(&held.count) => {
             let all = sample(reader, key, held, u64::MAX, &mut rng)?;
             let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), reader.now());
             for element in (0..count).filter_map(|_| rng.pick(&all)) {
-                // The reply has its bytes once for each time that it is drawn.
+                // The reply holds a separate copy for each time that an element is selected.
                 growth
                     .keep(3 * size_of::<Reply>() + element.name.len() + element.text(now).len())?;
                 drawn.push(element.clone());
@@ -150,7 +149,7 @@ pub fn draw(
     }
 }
 
-/// One of the few elements behind a random hash.
+/// Picks a random element among the few that follow a random hash value.
 fn draw_one(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -172,10 +171,10 @@ fn draw_one(
     Ok((at < near.len()).then(|| near.swap_remove(at)))
 }
 
-/// Pages that are looked through for more than one element, where many have ended.
+/// Maximum number of pages to read once one element is found, which matters when many elements have expired.
 const MAX_PAGES: usize = 64;
 
-/// Adds the elements from a name on until there are `enough` or no more: pages may hold many that have ended.
+/// Appends elements from the name `from` on, until `found` has `enough`. Expired elements can make this take several pages.
 fn follow(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -197,7 +196,7 @@ fn follow(
     Ok(())
 }
 
-/// So many of all elements, each as likely as any other.
+/// Selects `count` distinct elements uniformly, by reservoir sampling.
 fn sample(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -221,9 +220,8 @@ fn sample(
     Ok(kept)
 }
 
-/// Implements `SSCAN`, `HSCAN` and `ZSCAN`. `show` renders an element, and is told whether Redis
-/// would encode the collection compactly. Such a collection is returned whole, regardless of
-/// `COUNT` and the cursor.
+/// Implements `SSCAN`, `HSCAN` and `ZSCAN`. A collection that Redis would encode compactly is returned whole, regardless of
+/// `COUNT` and the cursor. `show` renders an element; its flag is true for a compact collection.
 pub fn scan(
     call: &Call,
     reader: &mut impl KeyReader,
@@ -273,7 +271,7 @@ pub fn scan(
         from = next;
         for element in elements {
             let hash = element.name.slice(..HASH_BYTES.min(element.name.len()));
-            // Those of one hash come together: the cursor could not tell them apart.
+            // The cursor is a hash, so elements with equal hashes must be returned in one page.
             if examined >= count && last.as_ref() != Some(&hash) {
                 return Ok(page(
                     hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
@@ -328,7 +326,7 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// The error for a word that is no option of this scan.
+/// Returns the error for an unknown scan option.
 pub fn unknown_scan_option(word: &[u8]) -> CommandError {
     if word.eq_ignore_ascii_case(b"NOVALUES") {
         "ERR NOVALUES option can only be used in HSCAN".into()
@@ -356,7 +354,7 @@ pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
     }
 }
 
-/// A count of elements to draw, negative for any: as in SRANDMEMBER and HRANDFIELD.
+/// Parses the count of `SRANDMEMBER` or `HRANDFIELD`. A negative count allows repetition.
 pub fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     let count = within_signs(arg)?;
     Ok(if count < 0 {
@@ -374,7 +372,7 @@ mod tests {
     use crate::commands::harness::TestReplica;
 
     #[test]
-    fn a_name_gives_its_member_back_and_its_cursor_is_a_positive_number() {
+    fn member_row_name_round_trips_and_gives_a_non_negative_cursor() {
         for member in [&b""[..], b"a", b"\0\xff", &[b'x'; 300]] {
             let element = Element {
                 name: name_of(member),
@@ -385,9 +383,9 @@ mod tests {
         }
     }
 
-    /// A hundred members are a table to Redis if they are long, a thousand whatever they are.
+    /// Both 100 long members and 1,000 short ones exceed Redis' limits for compact encodings.
     #[test]
-    fn a_table_is_scanned_as_many_elements_at_a_time_as_count_says_and_each_comes_once() {
+    fn large_collection_scan_honours_count_and_returns_each_element_once() {
         let mut replica = TestReplica::new(1);
         let kinds = [
             ("SADD", "M", "SSCAN", 1),
@@ -432,9 +430,9 @@ mod tests {
         }
     }
 
-    /// What a deletion hides is swept up later: it must not make some members likelier than others meanwhile.
+    /// Deleted rows are reclaimed lazily, and must not bias random selection in the meantime.
     #[test]
-    fn each_member_is_as_likely_as_the_next_also_where_many_were_deleted_before() {
+    fn srandmember_stays_uniform_after_many_deletions() {
         let mut replica = TestReplica::new(1);
         let former: Vec<String> = (0..100).map(|number| format!("former-{number}")).collect();
         replica.run(&format!("SADD s {}", former.join(" ")));

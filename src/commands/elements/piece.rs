@@ -1,9 +1,8 @@
-//! Small collections, which Redis encodes compactly (listpack or intset). Clients notice that
-//! beyond `OBJECT ENCODING`: one scan returns the whole collection, in an order on which programs
-//! rely.
+//! Emulates Redis' compact encodings (listpack, intset) of small collections. Besides `OBJECT ENCODING`, clients rely on their
+//! element order, and on one scan returning the whole collection.
 //!
-//! Integers of a set stand in their own order, members of a sorted set in that of their scores, and all others as they were put,
-//! as far as [`order`] tells.
+//! Integer sets are in numeric order and sorted sets in score order. Other collections are in insertion order, as far as
+//! [`order`] can reconstruct it.
 
 use bytes::Bytes;
 
@@ -15,7 +14,7 @@ use crate::model::key_reader::HeldKind;
 pub use crate::model::order::MOST;
 use crate::model::{Element, Fault, KeyReader, order};
 
-/// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
+/// Returns the `OBJECT ENCODING` that Redis would use and, for a compact encoding, the elements in order.
 pub fn encoding(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -51,7 +50,7 @@ pub fn encoding(
     Ok((encoding, Some(elements)))
 }
 
-/// Puts all elements of a collection into the order in which Redis has those that it keeps in one piece.
+/// Sorts a collection's elements into the order of Redis' compact encodings.
 pub fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
     match kind {
         Kind::Zset => elements.sort_by(|a, b| Scored::of(a, now).order(&Scored::of(b, now))),
@@ -89,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_small_hash_stand_as_they_were_put_whichever_node_wrote_them() {
+    fn small_hash_keeps_insertion_order_across_replicas() {
         let (mut one, mut other) = (TestReplica::new(2), TestReplica::new(1));
         one.run("HSET h zeta 1 alpha 2 mid 3");
         one.run("HINCRBY h zeta 1");
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overwritten_field_keeps_its_place_and_an_ended_one_does_not() {
+    fn overwritten_field_keeps_its_position_unless_it_had_expired() {
         let mut replica = TestReplica::new(1);
         replica.run("HSET h zeta 1 alpha 2 mid 3 last 4");
         for line in [
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_keeps_its_place_escapes_a_concurrent_expiry() {
+    fn overwritten_field_survives_a_concurrent_expiry() {
         let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         one.run("HSET h f first");
         one.run("HSET h f second");
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_of_a_small_set_stand_in_their_own_order() {
+    fn small_integer_set_is_returned_in_numeric_order() {
         let mut replica = TestReplica::new(1);
         replica.run("SADD s 30 -5 200 1");
         assert_eq!(words(replica.run("SMEMBERS s")), ["-5", "1", "30", "200"]);

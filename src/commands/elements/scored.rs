@@ -12,14 +12,12 @@ use crate::resp::Reply;
 /// A member and its score.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scored {
-    /// The member.
     pub member: Bytes,
-    /// Its score.
     pub score: f64,
 }
 
 impl Scored {
-    /// What an element of a sorted set is.
+    /// Decodes a sorted set's member row.
     pub fn of(element: &Element, now: u64) -> Scored {
         Scored {
             member: member_of(element),
@@ -27,7 +25,7 @@ impl Scored {
         }
     }
 
-    /// What an index row stands for.
+    /// Decodes a row of the score index.
     pub(in crate::commands) fn indexed(element: &Element) -> Scored {
         let (place, name) = (element.name.first_chunk(), &element.name);
         let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
@@ -55,12 +53,11 @@ impl Scored {
     }
 }
 
-/// The score that an element has.
 pub fn score_of(element: &Element, now: u64) -> f64 {
     Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
 }
 
-/// The name of the index row of a member whose score has this place.
+/// Returns the name of a member's index row. `place` is the order-preserving encoding of its score.
 pub fn place_at(place: u64, member: &[u8]) -> Bytes {
     [&place.to_be_bytes(), member].concat().into()
 }

@@ -1,5 +1,5 @@
-//! `COPY` and `MOVE`, whose target may lie in another database. They run over a draft that reaches both keys; otherwise
-//! they are only parsed here, and the coordinator does them key by key.
+//! `COPY` and `MOVE`, whose target may be in another database. They run here if one draft covers both keys. Otherwise they are
+//! only parsed here, and the coordinator runs them key by key.
 
 use bytes::Bytes;
 
@@ -27,7 +27,7 @@ pub(super) fn parse_copy(call: &Call, session: &Session) -> Result<ClusterCall, 
 }
 
 pub(super) fn parse_move(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
-    // No client of a cluster can ask for what is in another database.
+    // Cluster clients cannot access other databases.
     if session.mode == ClientMode::Cluster {
         return Err("ERR MOVE is not allowed in cluster mode".into());
     }
@@ -66,7 +66,7 @@ fn copy_to(
     Ok(true)
 }
 
-/// The target's database, and whether the target is replaced.
+/// Parses the options of `COPY` into the target database and the `REPLACE` flag.
 fn copy_options(call: &Call, own: Db) -> Result<(Db, bool), CommandError> {
     let (mut db, mut replace) = (own, false);
     let mut rest = call.cursor(3);
@@ -93,7 +93,7 @@ fn move_target(call: &Call, own: Db) -> Result<Db, CommandError> {
     Ok(db)
 }
 
-/// A database by its number. The server checks that it exists.
+/// Parses a database number. The server checks that the database exists.
 fn database(arg: &Bytes) -> Result<Db, CommandError> {
     let number = ranged(arg, i32::MIN.into(), i32::MAX.into())?;
     u8::try_from(number)

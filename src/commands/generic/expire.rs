@@ -33,7 +33,7 @@ fn expire_as(call: &Call, draft: &mut Draft, when: When) -> Answer {
     if !conditions.allow(time, current) {
         return Ok(Reply::Int(0));
     }
-    // A time before the epoch has passed as well.
+    // A negative time is also in the past.
     let done = match u64::try_from(time) {
         Ok(at) if at > draft.now() => draft.expire(key, Deadline::At(at))?,
         _ => draft.remove(key)?,
@@ -41,7 +41,7 @@ fn expire_as(call: &Call, draft: &mut Draft, when: When) -> Answer {
     Ok(Reply::Int(done.into()))
 }
 
-/// What must be so for a deadline to be set.
+/// The `NX`, `XX`, `GT` and `LT` options of `EXPIRE`.
 #[derive(Default)]
 struct Conditions {
     nx: bool,
@@ -79,7 +79,7 @@ impl Conditions {
 
     fn allow(&self, time: i64, current: Deadline) -> bool {
         let current = current.ms().map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
-        // No deadline is the latest of all.
+        // A key without an expiry counts as expiring infinitely late.
         let later = current.is_some_and(|current| time > current);
         let earlier = current.is_none_or(|current| time < current);
         !(self.nx && current.is_some()
@@ -114,7 +114,7 @@ pub(super) fn pexpiretime(call: &Call, view: &mut View) -> Answer {
     report_deadline(call, view, |deadline| deadline)
 }
 
-/// -2 for no key, -1 for no deadline, else what `of` makes of the deadline in milliseconds.
+/// Replies -2 for a missing key, -1 for no expiry, and otherwise `of` applied to the expiry time in milliseconds.
 fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Answer {
     Ok(Reply::Int(match view.deadline(call.arg(1))? {
         None => -2,
@@ -123,7 +123,7 @@ fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Ans
     }))
 }
 
-/// To the nearest second, half a second up.
+/// Rounds milliseconds to the nearest second, with halves rounded up.
 fn seconds(ms: u64) -> u64 {
     ms.saturating_add(500) / 1000
 }

@@ -11,13 +11,13 @@ use crate::commands::elements::unknown_scan_option;
 
 type Asked = Result<ClusterCall, CommandError>;
 
-/// An integer within bounds, with Redis' words for one that is not.
+/// Parses an integer in `least..=most`, with Redis' error message.
 pub(super) fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
     let number = int(arg)?;
     if (least..=most).contains(&number) {
         return Ok(number);
     }
-    // The second "be" is missing in Redis too.
+    // Redis' message also lacks the "be" in "must between".
     Err(format!("ERR value is out of range, value must between {least} and {most}").into())
 }
 
@@ -30,7 +30,7 @@ pub(super) fn keys(call: &Call, _: &Session) -> Asked {
 }
 
 pub(super) fn scan(call: &Call, _: &Session) -> Asked {
-    // Clients read cursors as signed numbers, so none beyond those is ever given out.
+    // Clients parse cursors as signed integers, so no valid cursor exceeds `i64::MAX`.
     let cursor = parse_u64(call.arg(1))
         .filter(|cursor| i64::try_from(*cursor).is_ok())
         .ok_or("ERR invalid cursor")?;
@@ -105,7 +105,7 @@ pub(super) fn waitaof(call: &Call, _: &Session) -> Asked {
 }
 
 fn timeout(arg: &Bytes) -> Result<u64, CommandError> {
-    /// Redis adds the clock to a timeout and refuses what overflows; no clock of this century passes this.
+    /// An upper bound for Unix time in this century. Redis rejects a timeout that overflows when added to the current time.
     const LATEST_CLOCK_MS: i64 = 1 << 42;
     match parse_i64(arg) {
         None => Err("ERR timeout is not an integer or out of range".into()),

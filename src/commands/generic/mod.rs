@@ -1,4 +1,4 @@
-//! The generic family: what can be done with a key whatever it holds, and what concerns all keys at once.
+//! Generic commands, which apply to keys of any type or to the whole keyspace.
 
 mod copy;
 mod expire;
@@ -24,7 +24,7 @@ use crate::resp::Reply;
 const FAST: Flags = Flags::FAST;
 const TWO_KEYS: Keys = Keys::between(1, 2);
 
-/// Every command of the family, and those of Redis' server family that concern keys.
+/// The generic commands, and the keyspace commands from Redis' server group.
 pub const TABLE: &[Spec] = &[
     write("DEL", "key [key ...]", del)
         .doc("Deletes keys.", "1.0.0", "O(N), N the number of keys and of the elements they hold")
@@ -309,8 +309,7 @@ fn renamenx(call: &Call, draft: &mut Draft) -> Answer {
         .map(|done| Reply::Int(done.into()))
 }
 
-/// Renames where `may` allows what lies under the new name to go; says whether it did. A key's own name is allowed and
-/// changes nothing, if the key is there.
+/// Renames a key if `may` accepts the target, and returns whether it did. Renaming an existing key to itself does nothing.
 fn rename_over(
     call: &Call,
     draft: &mut Draft,

@@ -1,5 +1,5 @@
-//! OBJECT: how Redis would keep a value. Nothing is kept that way here; the answers are what a client of Redis expects
-//! of a value that was written whole.
+//! `OBJECT`. Values are not stored in Redis' encodings; the replies are those that Redis would give for the same value written in
+//! one command.
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
@@ -12,10 +12,10 @@ use crate::model::key_reader::written_ms;
 use crate::model::{KeyReader, View};
 use crate::resp::Reply;
 
-/// Longest string that Redis keeps in one piece with its header, in bytes.
+/// Maximum length in bytes of Redis' `embstr` encoding.
 const EMBEDDED: usize = 44;
 
-/// Integers below this are one shared object in Redis, which says so with the highest count there is.
+/// Redis shares the objects of integers below this value, and reports the maximum reference count for them.
 const SHARED_INTEGERS: i64 = 10_000;
 
 pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
@@ -28,7 +28,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
                 .transpose()?;
             Ok(encoding.map_or(Reply::Nil, |(name, _)| Reply::bulk_static(name)))
         }
-        // What Redis calls them when they are large.
+        // These types always report the encoding that Redis uses for large values.
         Some(Kind::List) => Ok(Reply::bulk_static(list::ENCODING)),
         Some(Kind::Stream) => Ok(Reply::bulk_static("stream")),
         Some(Kind::Json | Kind::Bloom) => Ok(Reply::bulk_static("raw")),
@@ -67,7 +67,7 @@ pub(in crate::commands) fn freq(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Int(frequency.into()))
 }
 
-/// Since its last use as far as this node knows of it, else since its last write.
+/// Returns the time since the last access known to this node, or else since the key's last write.
 pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     let (cell, now) = (view.cell(call.arg(2))?, view.now());
     if !view.exists(call.arg(2))? {

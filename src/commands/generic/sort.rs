@@ -1,7 +1,7 @@
-//! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
+//! `SORT` and `SORT_RO`, which order the elements of a list, set or sorted set by value or by external keys.
 //!
-//! Patterns name other keys, which may lie in any partition. Where those are not all at hand, the coordinator fetches their
-//! values (`replication/key_by_key/sort.rs`) and passes them to the methods of [`Sort`].
+//! Patterns can name keys in any partition. If those keys are not all available locally, the coordinator fetches their values
+//! (`replication/key_by_key/sort.rs`) and passes them to [`Sort`].
 
 use std::cmp::Ordering;
 
@@ -23,22 +23,22 @@ use crate::resp::Reply;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sort {
     by: By,
-    /// What is shown of each element in its place; the element itself if there is none.
+    /// The `GET` patterns. Without any, the elements themselves are returned.
     pub gets: Vec<Pattern>,
     descending: bool,
     alpha: bool,
     limit: Option<(i64, i64)>,
-    /// Where it is to be written.
+    /// The destination key of `STORE`.
     pub store: Option<Bytes>,
 }
 
-/// What elements are ordered by.
+/// The sort criterion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum By {
     Element,
-    /// What a pattern names for each.
+    /// Sort by the value that the pattern names for each element.
     Pattern(Pattern),
-    /// Nothing: they stay as they are.
+    /// Keep the existing order.
     Nothing,
 }
 
@@ -47,11 +47,11 @@ enum By {
 pub enum Pattern {
     /// The element itself: `#`.
     Element,
-    /// A key, or a field of one; what stands before and behind the element in the key's name.
+    /// A key or hash field. The element replaces the `*` in the key name.
     Key {
-        /// Before the element.
+        /// The key name before the `*`.
         before: Bytes,
-        /// Behind it.
+        /// The key name after the `*`.
         behind: Bytes,
         /// The field of a hash; none for a string.
         field: Option<Bytes>,
@@ -81,7 +81,7 @@ impl Pattern {
         }
     }
 
-    /// The key that it names for an element, and the field if it names one.
+    /// Substitutes `element` into the pattern. Returns the key and the optional hash field.
     pub fn key_of(&self, element: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
         let Pattern::Key {
             before,
@@ -100,7 +100,7 @@ impl Pattern {
 }
 
 impl Sort {
-    /// Reads the options behind the key.
+    /// Parses the options after the key.
     pub fn parse(call: &Call) -> Result<Sort, CommandError> {
         let mut sort = Sort {
             by: By::Element,
@@ -134,7 +134,7 @@ impl Sort {
         Ok(sort)
     }
 
-    /// The pattern by which elements are weighed.
+    /// Returns the `BY` pattern that supplies the sort weights.
     pub fn weighed_by(&self) -> Option<&Pattern> {
         if let By::Pattern(pattern) = &self.by {
             Some(pattern)
@@ -143,21 +143,21 @@ impl Sort {
         }
     }
 
-    /// Whether it looks at keys that its arguments do not name.
+    /// Returns whether a `BY` or `GET` pattern reads other keys.
     fn reads_undeclared_keys(&self) -> bool {
         let key = |pattern: &Pattern| matches!(pattern, Pattern::Key { .. });
         self.weighed_by().is_some_and(key) || self.gets.iter().any(key)
     }
 
-    /// The elements in their new order, as far as they are asked for. `weights` are what the pattern names for each; none
-    /// where there is no such thing, and nothing at all without a pattern.
+    /// Sorts the elements and applies `LIMIT`. With a `BY` pattern, `weights` holds each element's weight, or `None` for a
+    /// missing value.
     pub fn arrange(
         &self,
         kind: Option<Kind>,
         elements: Vec<Bytes>,
         weights: Option<Vec<Option<Bytes>>>,
     ) -> Result<Vec<Bytes>, CommandError> {
-        // Sets have no order of their own: what is written must have one, and scripts count on it, as in Redis.
+        // Sets are unordered, so they are always sorted: as in Redis, `STORE` and scripts need a deterministic order.
         let by_nothing = self.by == By::Nothing && kind != Some(Kind::Set);
         let mut elements = elements;
         if !by_nothing {
@@ -173,7 +173,8 @@ impl Sort {
         Ok(elements.into_iter().skip(start).take(count).collect())
     }
 
-    /// What is shown of the elements: what each of [`Sort::gets`] names, `found` in the order in which keys are named.
+    /// Builds the output from the [`Sort::gets`] patterns. `found` supplies the looked-up values, ordered by element and then by
+    /// pattern.
     pub fn show(
         &self,
         elements: &[Bytes],
@@ -194,8 +195,8 @@ impl Sort {
         shown.collect()
     }
 
-    /// Elements by their weights, or by themselves. Numbers that are the same are in the order of their elements' bytes, texts
-    /// stay as they were.
+    /// Sorts elements by weight, or by value without weights. Numeric ties are ordered by element bytes; `ALPHA` ties keep their
+    /// order.
     fn in_order(
         &self,
         elements: Vec<Bytes>,
@@ -251,7 +252,7 @@ fn number(text: &[u8]) -> Option<f64> {
     }
 }
 
-/// The elements of a key in the order in which it has them.
+/// Returns a key's type and its elements in their natural order.
 fn elements_of(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -285,7 +286,7 @@ fn elements_of(
     Ok((Some(kind), elements))
 }
 
-/// Keys of SORT: what is sorted, and where it is written.
+/// Returns the positions of the source key and the `STORE` destination.
 pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     let (mut keys, mut at) = (vec![1], 2);
     while let Some(option) = args.get(at) {
@@ -303,12 +304,12 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     keys
 }
 
-/// Whether a call looks at keys that its arguments do not name.
+/// Returns whether a call reads keys that its arguments do not name.
 pub(super) fn reads_undeclared_keys(call: &Call) -> bool {
     Sort::parse(call).is_ok_and(|sort| sort.reads_undeclared_keys())
 }
 
-/// What a pattern names for an element. A key of another type counts as absent.
+/// Reads the value that `pattern` names for `element`. A key of the wrong type counts as missing.
 fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<Bytes>, Fault> {
     let named = pattern.key_of(element);
     let Some((key, field)) = named.filter(|(key, _)| key.len() <= MAX_KEY_BYTES) else {
@@ -325,7 +326,7 @@ fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<
     }
 }
 
-/// What is shown of the sorted elements of `key`.
+/// Sorts the elements of `key` and applies the `GET` patterns.
 fn sorted(sort: &Sort, view: &mut View, key: &[u8]) -> Result<Vec<Option<Bytes>>, CommandError> {
     let (kind, elements) = elements_of(view, key)?;
     let weights = sort.weighed_by().map(|by| {
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_store_counts_and_only_where_an_option_stands() {
+    fn sort_destination_is_the_key_of_the_last_store_option() {
         let args = |line: &str| -> Vec<Bytes> {
             line.split(' ')
                 .map(|word| Bytes::copy_from_slice(word.as_bytes()))

@@ -1,7 +1,7 @@
-//! `SWAPDB` moves every key of two databases to the other one, in one step.
+//! `SWAPDB`, which atomically moves every key of each of two databases to the other.
 //!
-//! Exchanging their numbers instead would take no time. But a database's number is part of its rows, clocks, quorums, backups
-//! and ACL rules, and every command would have to translate it.
+//! Swapping only the database numbers would be instant, but rows, clocks, quorums, backups and ACL rules all refer to those
+//! numbers, so every command would have to translate them.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::model::key_reader::ExportedElement;
 use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
 use crate::resp::Reply;
 
-/// The error for databases beyond the limits.
+/// Returns the error for databases that are too large to swap.
 pub fn too_large() -> CommandError {
     format!(
         "ERR SWAPDB moves the data, and takes up to {MAX_SWAPPED_ROWS} keys and elements or {} MB. Use SELECT or MOVE instead",
@@ -36,7 +36,7 @@ pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, Comma
     databases(call).map(ClusterCall::Swap)
 }
 
-/// In ascending order, in which their regions are locked.
+/// Parses both database numbers and returns them in ascending order, which is the lock order.
 fn databases(call: &Call) -> Result<[Db; 2], CommandError> {
     let number = |at| parse_i64(call.arg(at)).and_then(|it| i32::try_from(it).ok());
     let first = number(1).ok_or("ERR invalid first DB index")?;
@@ -67,7 +67,7 @@ pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     let (mut moved, mut answer) = (SwapVolume::default(), Ok(Reply::ok()));
     for key in keys {
         match swap_key(draft, dbs, &key, &mut moved) {
-            // Going on asks other nodes for the missing rows of all keys at once.
+            // Continue, so that the missing rows of all keys are fetched from other nodes in one batch.
             Err(stopped @ CommandError::Fault(Fault::Stopped)) => answer = Err(stopped),
             swapped => swapped?,
         }
@@ -89,7 +89,7 @@ fn swap_key(
     Ok(())
 }
 
-/// How much a swap holds in memory.
+/// Counts the rows and bytes that `SWAPDB` holds in memory.
 #[derive(Default)]
 pub struct SwapVolume {
     rows: usize,
@@ -110,7 +110,7 @@ impl SwapVolume {
     }
 }
 
-/// All that a key held.
+/// The complete contents of a removed key.
 pub struct TakenKey {
     holds: KeyContents,
     image: Option<Image>,
@@ -144,12 +144,12 @@ impl TakenKey {
         })
     }
 
-    /// Writes it to a key that is absent.
+    /// Writes the contents to `key`, which must not exist.
     pub fn put(self, draft: &mut Draft, key: &[u8]) -> Result<(), Fault> {
         if self.holds.kind().is_none() {
             return Ok(());
         }
-        // Removes what is left of an expired key.
+        // Remove any leftover rows of an expired key.
         draft.begin(key, Kind::Text)?;
         if let Some(image) = &self.image {
             draft.put_image(key, image)?;

@@ -1,14 +1,14 @@
-//! Places on the earth as scores: longitude and latitude as whole numbers of so many bits each, interleaved, so that what is
-//! near lies mostly in few ranges of scores. Bit for bit as in Redis, whose scores these are.
+//! Geohash scores, bit-compatible with Redis. Longitude and latitude are quantized and their bits interleaved, so nearby points
+//! mostly fall into a few score ranges.
 //!
-//! Distances are those on a sphere (haversine).
+//! Distances use the haversine formula on a sphere.
 
 use std::f64::consts::PI;
 
 /// The bits of each coordinate in a score.
 pub const STEPS: u32 = 26;
 
-/// Longitudes, from and to, in degrees.
+/// The valid longitudes in degrees.
 const LONGITUDES: (f64, f64) = (-180.0, 180.0);
 
 /// The valid latitudes in degrees: those of Web Mercator, which excludes the poles.
@@ -17,13 +17,13 @@ const LATITUDES: (f64, f64) = (-85.051_128_78, 85.051_128_78);
 /// Mean radius of the earth, in metres.
 const EARTH: f64 = 6_372_797.560_856;
 
-/// Half of the earth's circumference on the web's maps, in metres, as Redis has it.
+/// Half the earth's circumference in Web Mercator, in metres, as in Redis.
 const HALF_WAY: f64 = 20_037_726.37;
 
 /// One degree, in radians.
 pub(super) const DEGREE: f64 = PI / 180.0;
 
-/// A place, in degrees.
+/// A location in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Point {
     /// East of Greenwich, or west if negative.
@@ -57,7 +57,7 @@ impl Point {
         }
     }
 
-    /// Its score.
+    /// Encodes the point as a sorted set score.
     pub fn score(self) -> f64 {
         Tile::at(self, STEPS).scores().0
     }
@@ -71,7 +71,7 @@ impl Point {
         digits.chain([b'0']).map(char::from).collect()
     }
 
-    /// How far another one is, in metres.
+    /// Returns the great-circle distance to `other`, in metres.
     pub fn distance(self, other: Point) -> f64 {
         let across = ((other.longitude * DEGREE - self.longitude * DEGREE) / 2.0).sin();
         if across == 0.0 {
@@ -83,13 +83,13 @@ impl Point {
         2.0 * EARTH * part.sqrt().asin()
     }
 
-    /// How far it is to the other's latitude, in metres.
+    /// Returns the north-south distance to `other`, in metres.
     pub fn distance_north(self, other: Point) -> f64 {
         EARTH * (other.latitude * DEGREE - self.latitude * DEGREE).abs()
     }
 }
 
-/// One of the rectangles into which the map is cut: in half so often in each direction.
+/// A geohash cell: one rectangle of the map after halving it `steps` times along each axis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tile {
     bits: u64,
@@ -125,7 +125,7 @@ impl Tile {
         }
     }
 
-    /// The tile so many to the east and north; around the earth, and from pole to pole.
+    /// Returns the tile at the given offset, wrapping around along both axes.
     fn beside(self, east: i32, north: i32) -> Tile {
         let (latitude, longitude) = apart(self.bits);
         let mask = ((1u64 << self.steps) - 1) as u32;
@@ -152,7 +152,7 @@ impl Tile {
     }
 }
 
-/// A score as a whole number, as Redis on x86-64 has it also of those that are no place.
+/// Converts a score to an integer as Redis does on x86-64, even if it is not a valid geohash.
 fn bits_of(score: f64) -> u64 {
     const HALF: f64 = (1u64 << 63) as f64;
     match score {
@@ -162,7 +162,7 @@ fn bits_of(score: f64) -> u64 {
     }
 }
 
-/// A point's coordinates as numbers of `steps` bits, latitude in the even places.
+/// Quantizes both coordinates to `steps` bits and interleaves them, with the latitude in the even bits.
 fn interleaved(point: Point, latitudes: (f64, f64), steps: u32) -> u64 {
     let part = |value: f64, (from, to): (f64, f64)| {
         (((value - from) / (to - from)) * (1u64 << steps) as f64) as u32
@@ -170,7 +170,7 @@ fn interleaved(point: Point, latitudes: (f64, f64), steps: u32) -> u64 {
     spread(part(point.latitude, latitudes)) | spread(part(point.longitude, LONGITUDES)) << 1
 }
 
-/// The bits of a number in the even places.
+/// Spreads a number's bits over the even bit positions.
 fn spread(number: u32) -> u64 {
     let halves = [
         (16, 0x0000_ffff_0000_ffff),
@@ -186,7 +186,7 @@ fn spread(number: u32) -> u64 {
         })
 }
 
-/// The numbers of the bits in the even and in the odd places.
+/// De-interleaves `bits` into its even and odd bits.
 fn apart(bits: u64) -> (u32, u32) {
     let gathered = |bits: u64| {
         (0..32).fold(0u32, |number, at| {
@@ -196,19 +196,19 @@ fn apart(bits: u64) -> (u32, u32) {
     (gathered(bits), gathered(bits >> 1))
 }
 
-/// What is searched around a point: all within a circle, or within a rectangle. In metres.
+/// The search area around a point. Lengths are in metres.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum SearchShape {
-    /// So far in all directions.
+    /// A circle of this radius.
     Circle(f64),
-    /// So wide and so high.
+    /// A rectangle of this width and height.
     Rectangle(f64, f64),
-    /// The bounding box of a polygon, which itself decides what lies within.
+    /// The bounding box of a polygon. The caller tests points against the polygon itself.
     Bounds(Area),
 }
 
 impl SearchShape {
-    /// How far a point is from the middle, if it lies within.
+    /// Returns the distance of `point` from the centre, or `None` if it is outside the shape.
     pub fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
             SearchShape::Circle(radius) => {
@@ -227,7 +227,7 @@ impl SearchShape {
         }
     }
 
-    /// The tiles in which all that lies within can be found, in the order in which Redis looks at them.
+    /// Returns the tiles that cover the shape, in Redis' search order.
     pub fn tiles(self, middle: Point) -> Vec<Tile> {
         let (bounds, mut steps) = (self.bounds(middle), self.steps(middle));
         let tile = Tile::at(middle, steps);
@@ -265,7 +265,7 @@ impl SearchShape {
         let mut tiles: Vec<Tile> = Vec::new();
         for (east, north) in around.into_iter().filter(needed) {
             let next = tile.beside(east, north);
-            // Where the search goes around the earth, tiles on both sides are the same. The first is never compared.
+            // A search that wraps around the earth can repeat a tile. Skip consecutive duplicates, except of the first tile.
             if tiles.len() < 2 || tiles.last() != Some(&next) {
                 tiles.push(next);
             }
@@ -273,7 +273,7 @@ impl SearchShape {
         tiles
     }
 
-    /// How often the map is cut for tiles that are not much larger than the shape.
+    /// Returns the geohash precision whose tiles are slightly larger than the shape.
     fn steps(self, middle: Point) -> u32 {
         let latitude = middle.latitude;
         let mut reach = match self {
@@ -318,7 +318,7 @@ impl SearchShape {
             latitude,
         } = middle;
         let up = height / EARTH / DEGREE;
-        // It is widest on the side of the nearer pole.
+        // The longitude span is widest on the side nearer to the pole.
         let widest = if latitude < 0.0 {
             latitude - up
         } else {
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn places_have_the_scores_texts_and_distances_that_redis_gives_them() {
+    fn geo_scores_geohashes_and_distances_match_redis() {
         let (palermo, catania) = (point(13.361389, 38.115556), point(15.087269, 37.502669));
         assert_eq!(
             (palermo.score(), catania.score()),
@@ -356,13 +356,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_score_names_a_place_nearby(longitude in -180.0..180.0f64, latitude in -85.05..85.05f64) {
+        fn geo_score_round_trips_within_one_metre(longitude in -180.0..180.0f64, latitude in -85.05..85.05f64) {
             let there = point(longitude, latitude);
             prop_assert!(there.distance(Point::of_score(there.score())) < 1.0);
         }
 
         #[test]
-        fn what_lies_within_a_shape_lies_in_its_tiles(
+        fn search_tiles_cover_every_point_in_the_shape(
             longitude in -170.0..170.0f64,
             latitude in -60.0..60.0f64,
             reach in 0.5..400_000.0f64,

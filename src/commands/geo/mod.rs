@@ -1,4 +1,4 @@
-//! The geo family: places are members of a sorted set, their scores say where they are.
+//! Geospatial commands. Locations are sorted set members whose scores encode their coordinates.
 
 mod hash;
 mod polygon;
@@ -21,7 +21,6 @@ use crate::resp::Reply;
 
 pub use search::to_store;
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
         .doc("Adds places to a sorted set, or moves them.", "3.2.0", "O(N), N the number of places")
@@ -107,7 +106,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
         .flags(Flags::DENYOOM)
 }
 
-/// Takes longitude and latitude off the front.
+/// Parses a longitude and a latitude.
 fn point(rest: &mut Cursor) -> Result<Point, CommandError> {
     let mut degrees = || parse_f64(rest.expect()?).ok_or(CommandError::from(NOT_A_FLOAT));
     let (longitude, latitude) = (degrees()?, degrees()?);
@@ -116,7 +115,7 @@ fn point(rest: &mut Cursor) -> Result<Point, CommandError> {
     })
 }
 
-/// How many metres a unit has.
+/// Parses a distance unit and returns its length in metres.
 fn unit(arg: &Bytes) -> Result<f64, CommandError> {
     match arg.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
@@ -127,13 +126,13 @@ fn unit(arg: &Bytes) -> Result<f64, CommandError> {
     }
 }
 
-/// A distance as people read it: four digits after the point.
+/// Formats a distance with four decimal places.
 fn distance(far: f64) -> Reply {
     let scaled = (far * 10_000.0).round_ties_even() as u64;
     Reply::bulk(format!("{}.{:04}", scaled / 10_000, scaled % 10_000))
 }
 
-/// Longitude and latitude as people read them.
+/// Formats longitude and latitude as decimal degrees.
 fn coordinates(point: Point) -> Reply {
     Reply::array(
         [point.longitude, point.latitude]
@@ -162,7 +161,7 @@ fn geohash(call: &Call, view: &mut View) -> Answer {
     each(call, view, Reply::Nil, |point| Reply::bulk(point.text()))
 }
 
-/// What `show` says of each place that is named, or `none`.
+/// Replies with `show` applied to each requested member, or `none` for a missing member.
 fn each(call: &Call, view: &mut View, none: Reply, show: impl Fn(Point) -> Reply) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
     let mut shown = Vec::new();

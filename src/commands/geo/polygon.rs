@@ -37,7 +37,7 @@ impl Polygon {
         }
     }
 
-    /// Whether an odd number of edges passes east of a point.
+    /// Tests containment by ray casting: an odd number of edges must lie east of the point.
     pub fn contains(&self, point: Point) -> bool {
         let edges = self.0.iter().cycle().skip(1).zip(&self.0);
         let east = edges.filter(|(a, b)| {

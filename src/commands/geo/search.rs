@@ -1,4 +1,4 @@
-//! Searching for places: GEOSEARCH, and GEORADIUS as it was before.
+//! `GEOSEARCH` and the older `GEORADIUS` commands.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use crate::model::score::place_of;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-/// The keys of GEORADIUS and GEORADIUSBYMEMBER: where places are, and where they are written.
+/// Returns the positions of the source and destination keys of `GEORADIUS` and `GEORADIUSBYMEMBER`.
 pub fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {
     let (mut target, mut at) = (None, 5);
     while at + 1 < args.len() {
@@ -28,22 +28,22 @@ pub fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {
     [1].into_iter().chain(target).collect()
 }
 
-/// A place that was found.
+/// A search result.
 struct Found {
     scored: Scored,
     point: Point,
-    /// From the middle, in metres.
+    /// Distance from the centre, in metres.
     far: f64,
 }
 
-/// In which order places are returned.
+/// The sort order of results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
     Nearest,
     Farthest,
 }
 
-/// What is asked for. Which parts there are depends on the command.
+/// The parsed options of a geo search. Each command supports a subset.
 #[derive(Default)]
 struct Asked {
     middle: Option<Point>,
@@ -51,7 +51,7 @@ struct Asked {
     around_member: bool,
     shape: Option<SearchShape>,
     polygon: Option<Polygon>,
-    /// Metres to a unit.
+    /// Metres per requested distance unit.
     metres: f64,
     order: Option<Order>,
     count: u64,
@@ -63,7 +63,7 @@ struct Asked {
     store_distance: bool,
 }
 
-/// A command's own way to say what it searches.
+/// The argument syntax of a geo search command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     /// GEOSEARCH, GEOSEARCHSTORE.
@@ -74,14 +74,14 @@ enum Form {
     ByMember,
 }
 
-/// The key that is searched, as it is.
+/// The sorted set being searched.
 struct Source<'a> {
     key: &'a Bytes,
     held: Option<HeldKind>,
 }
 
 impl Source<'_> {
-    /// Where a member is; nowhere as long as there is no key.
+    /// Returns a member's location, or `None` if the key does not exist.
     fn point(
         &self,
         reader: &mut impl KeyReader,
@@ -128,7 +128,7 @@ impl Asked {
             }
             Form::ByMember => {
                 asked.middle = source.point(reader, rest.expect()?)?;
-                // As Redis: of an absent key nothing is looked at but where the answer goes.
+                // As in Redis, the radius and unit are not validated if the key does not exist.
                 match source.held {
                     Some(_) => asked.circle(&mut rest)?,
                     None => {
@@ -300,7 +300,7 @@ impl Asked {
         Ok(())
     }
 
-    /// The places, in the order that was asked for.
+    /// Returns the matching locations in the requested order.
     fn find(
         &self,
         reader: &mut impl KeyReader,
@@ -325,7 +325,7 @@ impl Asked {
                 shape.distance(middle, point).filter(|_| is_inside)
             })?;
         }
-        // Without an order the nearest are meant, unless any will do.
+        // `COUNT` without `ANY` sorts nearest first by default.
         let order = self
             .order
             .or((self.count > 0 && !self.any).then_some(Order::Nearest));
@@ -365,7 +365,7 @@ impl Asked {
         )
     }
 
-    /// The places as members of another sorted set.
+    /// Converts the results to members of the destination sorted set.
     fn stored(&self, found: Vec<Found>) -> Vec<Scored> {
         let score = |found: &Found| {
             if self.store_distance {
@@ -384,7 +384,7 @@ impl Asked {
     }
 }
 
-/// Adds the places of a tile that `distance` answers for, until there are `most`.
+/// Appends the locations in `tile` for which `distance` returns a value, until `found` has `most`.
 fn find_in(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -428,7 +428,7 @@ pub fn geosearch(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// GEOSEARCHSTORE, and GEORADIUS, which stores if it is told to.
+/// Runs `GEOSEARCHSTORE`, or `GEORADIUS` with its optional `STORE`.
 pub fn store(call: &Call, draft: &mut Draft) -> Answer {
     let (asked, held) = Asked::parse(call, draft)?;
     let found = asked.find(draft, source(call), held)?;
@@ -440,7 +440,7 @@ pub fn store(call: &Call, draft: &mut Draft) -> Answer {
     }
 }
 
-/// What such a command writes.
+/// Returns the members that a geo search would store.
 pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     let (asked, held) = Asked::parse(call, reader)?;
     let found = asked.find(reader, source(call), held)?;

@@ -1,4 +1,4 @@
-//! The events of the hash commands, each with the fields that its subkey notifications name.
+//! Keyspace events of hash commands, with the affected fields for subkey notifications.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ fn named(event: &'static str, call: &Call) -> FieldEvents {
     )]
 }
 
-/// The event of `HGETEX` and the `HEXPIRE` family. A field counts as often as it is named, unless the second time changes nothing.
+/// Returns the event of `HGETEX` or the `HEXPIRE` family. A repeated field is listed again unless the repetition has no effect.
 pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
     let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     let mut rest = call.args.iter().skip(2);

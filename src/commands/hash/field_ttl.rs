@@ -1,5 +1,3 @@
-//! Field TTL.
-//!
 //! Hash fields that expire: the `HEXPIRE` family of Redis 7.4, and `HGETEX`, `HSETEX` and `HGETDEL`
 //! of Redis 8.
 
@@ -22,7 +20,7 @@ use crate::model::key_reader::HeldKind;
 use crate::model::{Became, Draft, Fault, KeyReader, Ttl, View, Visible};
 use crate::resp::Reply;
 
-/// Commands of later versions of Redis than 7.2.
+/// Hash commands introduced after Redis 7.2.
 pub const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
         .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields")
@@ -96,22 +94,22 @@ const fn reads_ttl(name: &'static str, run: ReadFn) -> Spec {
 
 /// There is no such field.
 const NO_FIELD: i64 = -2;
-/// It does not end.
+/// The field has no expiry.
 const NO_END: i64 = -1;
-/// A condition does not hold.
+/// The `NX`, `XX`, `GT` or `LT` condition was not met.
 const REFUSED: i64 = 0;
 const DONE: i64 = 1;
-/// The time has passed: it is gone.
+/// The field was deleted because the expiry time is in the past.
 const GONE: i64 = 2;
 
-/// The last moment at which Redis lets a field end.
+/// The latest field expiry that Redis accepts, in milliseconds since the epoch.
 const LAST: i64 = (1 << 46) - 1;
 const NO_FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";
 const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 const FIELDS_TWICE: &str = "ERR FIELDS keyword specified multiple times";
 const MISSING_FIELDS: &str = "ERR missing FIELDS argument";
 
-/// The moment that `arg` says, which may have passed.
+/// Parses an expiry time, which may be in the past.
 fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandError> {
     if int(arg)? < 0 {
         return Err("ERR invalid expire time, must be >= 0".into());
@@ -123,7 +121,7 @@ fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandE
         .ok_or_else(|| invalid_expire(&call.spec.full_name()))
 }
 
-/// `FIELDS numfields` and so many fields, which are all that is left.
+/// Parses `FIELDS numfields field...`, which must be the last arguments.
 fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], CommandError> {
     if !rest.take("FIELDS") {
         return Err(NO_FIELDS.into());
@@ -139,7 +137,7 @@ fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], Command
     Ok(named)
 }
 
-/// A number of fields: one at least.
+/// Parses a positive field count.
 fn counted(arg: &[u8]) -> Option<usize> {
     int(arg)
         .ok()
@@ -147,7 +145,7 @@ fn counted(arg: &[u8]) -> Option<usize> {
         .filter(|count| *count > 0)
 }
 
-/// A number of fields, and so many of `words` each. Options may follow. `uncounted` refuses what is no such number.
+/// Parses a field count, then `words` arguments per field. Options may follow. `uncounted` is the error for an invalid count.
 fn counted_fields<'a>(
     rest: &mut Cursor<'a>,
     words: usize,
@@ -162,7 +160,7 @@ fn unknown(word: &[u8]) -> CommandError {
     format!("ERR unknown argument: {}", quoted(word, word.len())).into()
 }
 
-/// What follows the time in the `HEXPIRE` family, in any order.
+/// Parses the condition and the `FIELDS` clause of the `HEXPIRE` family, in either order.
 fn condition_and_fields(
     mut rest: Cursor<'_>,
 ) -> Result<(Option<&'static str>, &[Bytes]), CommandError> {
@@ -204,7 +202,7 @@ fn each_field(
     ))
 }
 
-/// When a field ends; none if there is no such field.
+/// Returns a field's expiry time, or `None` if the field does not exist.
 fn end_of(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -316,17 +314,17 @@ fn getex(call: &Call, draft: &mut Draft) -> Answer {
 
 /// The arguments of HGETEX or HSETEX, which may come in any order.
 struct FieldOptions<'a> {
-    /// Whether all fields must be there, or none may.
+    /// True if all fields must exist (`FXX`), false if none may exist (`FNX`).
     there: Option<bool>,
     ttl: Ttl,
-    /// For HSETEX, each with its value.
+    /// The field names; for `HSETEX`, alternating names and values.
     fields: &'a [Bytes],
 }
 
 impl<'a> FieldOptions<'a> {
     fn parse(call: &Call<'a>, now: u64) -> Result<Self, CommandError> {
         let sets = call.spec.name == "HSETEX";
-        // Each has a word for what the other does by default.
+        // `HSETEX` clears the TTL unless given `KEEPTTL`; `HGETEX` keeps it unless given `PERSIST`.
         let (usual, other_word, other) = if sets {
             (Ttl::Set(Deadline::Never), "KEEPTTL", Ttl::Keep)
         } else {
@@ -391,7 +389,7 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     for pair in pairs.chunks_exact(2) {
         match ttl {
             Ttl::Set(end) if end <= Deadline::At(now) => {
-                // Written first, as in Redis, so that a new field has its events too.
+                // As in Redis, write the field before deleting it, so that a new field also generates events.
                 super::set(draft, key, &pair[0], &Bytes::new())?;
                 draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
             }

@@ -1,6 +1,5 @@
-//! The hash family: a row for each field. A field behaves like a string key: concurrent values are
-//! siblings of which reads show one, all increments count, and a write survives a concurrent
-//! removal.
+//! Hash commands. Each field is a row that behaves like a string key: concurrent values become siblings, of which reads return
+//! one; all increments count; and a write survives a concurrent removal.
 
 mod field_events;
 mod field_ttl;
@@ -23,7 +22,7 @@ use crate::model::key_reader::HeldKind;
 use crate::model::{Draft, Element, Fault, IncrError, KeyReader, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
-/// Every command of the family that Redis 7.2 has.
+/// The hash commands of Redis 7.2.
 pub const TABLE: &[Spec] = &[
     write("HSET", "key field value [field value ...]", hset)
         .doc(
@@ -176,7 +175,7 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
     Ok(new)
 }
 
-/// Writes a field, its time to live included; says whether it is new.
+/// Sets a field and clears its TTL. Returns whether the field is new.
 fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<bool, Fault> {
     draft.put_element(
         key,
@@ -242,7 +241,7 @@ fn check_float(by: &[u8]) -> Result<(), CommandError> {
     }
 }
 
-/// The value of a field of what was opened.
+/// Returns the value of a hash field.
 fn text(
     reader: &mut impl KeyReader,
     key: &[u8],

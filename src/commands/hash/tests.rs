@@ -1,4 +1,4 @@
-//! Fields that end by themselves: every option, refusal and edge, with the replies of Redis 8.8.
+//! Tests the options, errors and edge cases of hash field expiry against the replies of Redis 8.8.
 
 use crate::commands::core::errors::{NOT_AN_INTEGER, WRONG_TYPE};
 use crate::commands::tests::check_all;
@@ -15,7 +15,7 @@ const MISCOUNTED: &str = "ERR wrong number of arguments";
 const ARITY: &str = "ERR wrong number of arguments for 'hsetex' command";
 
 #[test]
-fn fields_are_given_an_end_on_conditions() {
+fn hexpire_validates_arguments_and_applies_conditions() {
     check_all(&[
         ("SET s v", "OK"),
         ("HEXPIRE s x FIELDS 1 f", WRONG_TYPE),
@@ -85,7 +85,7 @@ fn fields_are_given_an_end_on_conditions() {
 }
 
 #[test]
-fn ends_are_told_and_taken_away() {
+fn field_expiry_can_be_queried_and_removed() {
     check_all(&[
         ("SET s v", "OK"),
         ("HTTL s FIELDS x f", WRONG_TYPE),
@@ -113,7 +113,7 @@ fn ends_are_told_and_taken_away() {
 }
 
 #[test]
-fn fields_are_returned_and_removed() {
+fn hgetdel_returns_and_deletes_fields() {
     check_all(&[
         ("SET s v", "OK"),
         ("HSET h f 1 g 2", "(2)"),
@@ -131,7 +131,7 @@ fn fields_are_returned_and_removed() {
 }
 
 #[test]
-fn fields_are_returned_and_given_an_end() {
+fn hgetex_returns_fields_and_sets_their_expiry() {
     check_all(&[
         ("SET s v", "OK"),
         ("HGETEX s EX x FIELDS 1 f", WRONG_TYPE),
@@ -178,7 +178,7 @@ fn fields_are_returned_and_given_an_end() {
 }
 
 #[test]
-fn fields_are_written_with_an_end() {
+fn hsetex_writes_fields_with_an_expiry() {
     check_all(&[
         ("SET s v", "OK"),
         ("HSETEX s x FIELDS 1 f v", "ERR unknown argument: x"),

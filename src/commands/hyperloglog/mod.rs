@@ -1,8 +1,7 @@
-//! The HyperLogLog family: about how many different elements there were, in 12 KB at most.
+//! HyperLogLog commands, which estimate the number of distinct elements in at most 12 KB.
 //!
-//! A HyperLogLog is a string, as in Redis. Concurrent changes of one are siblings like those of any string, but these
-//! commands look at all of them and take the greatest of each register: nothing that was noted on either side is lost. The
-//! next change puts them together.
+//! A HyperLogLog is a string, as in Redis, so concurrent changes become siblings. These commands take the maximum of each
+//! register across all siblings, so no added element is lost. The next write stores the merged value.
 
 mod registers;
 
@@ -21,7 +20,6 @@ use crate::model::ReadText;
 use crate::model::{Draft, Ttl, View, Visible};
 use crate::resp::Reply;
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("PFADD", "key [element [element ...]]", pfadd)
         .doc(
@@ -69,8 +67,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Hyperloglog, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-/// Most bytes of runs before registers are written one by one: the default of Redis' `hll-sparse-max-bytes`, less what the
-/// header takes.
+/// Maximum size of the sparse encoding: Redis' default `hll-sparse-max-bytes` minus the header.
 const SPARSE_BYTES: usize = 3000 - 16;
 
 const NOT_ONE: &str = "WRONGTYPE Key is not a valid HyperLogLog string value.";
@@ -85,8 +82,8 @@ impl From<Invalid> for CommandError {
     }
 }
 
-/// The merged registers of a key's siblings; `None` if the key is absent. The sibling that `GET`
-/// shows decides the key's type; other siblings that are no HyperLogLog are ignored.
+/// Returns the merged registers of a key's siblings, or `None` for a missing key. The sibling that `GET` returns must be a
+/// HyperLogLog; other invalid siblings are ignored.
 fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
     let Some(visible) = Visible::of(cell.versions(), now) else {
         return Ok(None);
@@ -102,7 +99,7 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
 
 fn noted_in(draft: &mut Draft, key: &[u8]) -> Result<Option<Registers>, CommandError> {
     let now = draft.now();
-    // Another kind of value is refused.
+    // Fails with `WRONGTYPE` if the key is not a string.
     draft.string(key)?;
     let cell = draft.cell(key)?;
     noted(&*draft.load_cell(cell)?, now)
@@ -147,18 +144,18 @@ fn noted_in_all<'a>(
     Ok(all)
 }
 
-/// What several keys have noted, as one string: the half of a PFMERGE that reads.
+/// Returns the encoded union of several HyperLogLogs: the read phase of `PFMERGE`.
 ///
 /// # Errors
-/// One of them holds something else.
+/// Fails if a key does not hold a valid HyperLogLog.
 pub fn merged(keys: &[Bytes], view: &mut View) -> Result<Bytes, CommandError> {
     Ok(noted_in_all(keys.iter(), view)?.encode(SPARSE_BYTES).into())
 }
 
-/// `key value`: notes in a key what the string `value` has noted: the half of a PFMERGE that writes.
+/// Takes the arguments `key value`, and merges the HyperLogLog `value` into `key`: the write phase of `PFMERGE`.
 ///
 /// # Errors
-/// One of them is something else.
+/// Fails if the key or the value is not a valid HyperLogLog.
 pub fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
     let mut all = Registers::decode(call.arg(2))?;
     if let Some(registers) = noted_in(draft, call.arg(1))? {
@@ -198,7 +195,7 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
         )
         .into());
     }
-    // GETREG writes registers one by one as well, in Redis.
+    // As in Redis, `GETREG` also converts to the dense encoding.
     let changes = registers.encoding == Encoding::Sparse;
     registers.encoding = Encoding::Dense;
     if changes {
@@ -218,7 +215,7 @@ mod tests {
     use crate::resp::Reply;
 
     #[test]
-    fn what_two_sides_noted_is_counted_together_and_the_next_change_puts_it_together() {
+    fn concurrent_pfadds_all_count_and_the_next_write_merges_them() {
         let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         one.run("PFADD seen a b c");
         other.run("PFADD seen c d");
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sibling_that_is_something_else_is_passed_by() {
+    fn pfcount_ignores_a_sibling_that_is_not_a_hyperloglog() {
         let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         other.run("SET seen word");
         one.now += 1000;

@@ -1,49 +1,48 @@
-//! The registers of a HyperLogLog, how Redis writes them into a string, and how many elements they stand for.
+//! HyperLogLog registers, their string encoding, and the cardinality estimate.
 //!
-//! The string is Redis' own (<https://redis.io/docs/latest/develop/data-types/probabilistic/hyperloglogs/>), so that what one
-//! wrote the other reads: `HYLL`, the encoding, three zeros, eight bytes for a cached estimate, then either 16,384 registers
-//! of 6 bits, the lowest bit first, or runs of equal registers in one or two bytes each. The estimate is not cached here: the
-//! bytes always say that it is out of date.
+//! The format is Redis' own (<https://redis.io/docs/latest/develop/data-types/probabilistic/hyperloglogs/>), so values are
+//! interchangeable: `HYLL`, the encoding, three zero bytes, an eight-byte cached estimate, then either 16,384 registers of 6 bits
+//! (least significant bit first) or runs of equal registers in one or two bytes each. This code always marks the cached estimate
+//! as stale.
 
-/// How many registers there are: the hash's lowest 14 bits choose one.
+/// The number of registers. The lowest 14 bits of an element's hash select one.
 pub const REGISTERS: usize = 1 << INDEX_BITS;
 
 const INDEX_BITS: u32 = 14;
-/// Bits of the hash that are counted through: a register holds one more than that at most.
+/// The number of hash bits in which trailing zeros are counted. A register's maximum value is one greater.
 const RANK_BITS: usize = 64 - INDEX_BITS as usize;
 const HEADER: usize = 16;
 const MAGIC: &[u8; 4] = b"HYLL";
-/// Where the header says that its cached estimate is out of date, and how.
+/// The byte offset and mask of the header bit that marks the cached estimate as stale.
 const STALE: (usize, u8) = (15, 1 << 7);
 const DENSE_BYTES: usize = HEADER + REGISTERS * 6 / 8;
-/// The greatest register that a run can have.
+/// The largest register value that the sparse encoding can hold.
 const MOST_IN_RUN: u8 = 32;
-/// Longest runs of zeros in one byte, of zeros in two, and of others.
+/// Maximum run lengths of the sparse opcodes `ZERO`, `XZERO` and `VAL`.
 const LONGEST: [usize; 3] = [64, REGISTERS, 4];
 
-/// How registers are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Encoding {
-    /// As runs.
+    /// Run-length encoded.
     Sparse,
-    /// Each by itself.
+    /// Six bits per register.
     Dense,
 }
 
-/// Why a string is no HyperLogLog.
+/// Why a string is not a valid HyperLogLog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invalid {
-    /// It is something else.
+    /// The header or length is not that of a HyperLogLog.
     Other,
-    /// It begins as one, and does not hold as many registers as there are.
+    /// The header is valid, but the number of registers is wrong.
     Damaged,
 }
 
-/// All registers.
+/// A decoded HyperLogLog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registers {
     each: Box<[u8]>,
-    /// How they were written: a dense one never becomes sparse again.
+    /// The stored encoding. A dense HyperLogLog never becomes sparse again.
     pub encoding: Encoding,
 }
 
@@ -57,10 +56,10 @@ impl Default for Registers {
 }
 
 impl Registers {
-    /// The registers that a string holds.
+    /// Decodes a HyperLogLog string.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the string is not a valid HyperLogLog.
     pub fn decode(text: &[u8]) -> Result<Registers, Invalid> {
         let (Some(magic), Some(encoding)) = (text.first_chunk::<4>(), text.get(4)) else {
             return Err(Invalid::Other);
@@ -84,7 +83,7 @@ impl Registers {
         }
     }
 
-    /// The string that holds them; runs, as long as these take `sparse_bytes` at most and can hold them.
+    /// Encodes the registers. The encoding stays sparse as long as it can represent them within `sparse_bytes`.
     pub fn encode(&self, sparse_bytes: usize) -> Vec<u8> {
         let sparse = (self.encoding == Encoding::Sparse)
             .then(|| self.as_runs(sparse_bytes))
@@ -122,7 +121,7 @@ impl Registers {
         Some(out)
     }
 
-    /// Notes an element; whether that changed anything.
+    /// Adds an element. Returns whether a register changed.
     pub fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur64(element);
         let rank = ((hash >> INDEX_BITS) | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
@@ -134,7 +133,7 @@ impl Registers {
         grows
     }
 
-    /// Takes in all that `other` has noted.
+    /// Merges `other` by taking the maximum of each register.
     pub fn merge(&mut self, other: &Registers) {
         self.each
             .iter_mut()
@@ -148,8 +147,7 @@ impl Registers {
         self.each.iter().copied()
     }
 
-    /// About how many different elements were noted: Ertl's improved estimator (arXiv 1702.01284), without any correction
-    /// by experience.
+    /// Estimates the cardinality with Ertl's improved estimator (arXiv 1702.01284), without empirical bias correction.
     pub fn estimate(&self) -> u64 {
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         let mut counts = [0u32; RANK_BITS + 2];
@@ -187,7 +185,7 @@ fn packed(four: &[u8]) -> [u8; 3] {
     [a, b, c]
 }
 
-/// The registers of a string of runs, if there are as many as there should be.
+/// Decodes the sparse encoding. Returns `None` if the register count is wrong.
 fn runs(body: &[u8]) -> Option<Box<[u8]>> {
     let mut out = Vec::with_capacity(REGISTERS);
     let mut bytes = body.iter().copied();
@@ -208,7 +206,7 @@ fn runs(body: &[u8]) -> Option<Box<[u8]>> {
     (out.len() == REGISTERS).then(|| out.into())
 }
 
-/// Appends a run, as several where it is too long for one.
+/// Appends a run of equal registers, splitting it if it exceeds the maximum run length.
 fn put_run(value: u8, mut times: usize, out: &mut Vec<u8>) {
     while times > 0 {
         let longest = match value {
@@ -282,7 +280,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn what_is_encoded_is_decoded(elements in prop::collection::vec(any::<u32>(), 0..300), limit in 0usize..4000) {
+        fn encoding_round_trips(elements in prop::collection::vec(any::<u32>(), 0..300), limit in 0usize..4000) {
             let mut registers = of(elements);
             let text = registers.encode(limit);
             let fits = text.len() != DENSE_BYTES;
@@ -292,7 +290,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_strings_are_refused_or_read(
+        fn decoding_a_corrupt_hyperloglog_does_not_panic(
             elements in prop::collection::vec(any::<u32>(), 0..50),
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
             cut in any::<prop::sample::Index>(),
@@ -307,7 +305,7 @@ mod tests {
         }
 
         #[test]
-        fn merging_is_noting_all_elements_in_any_order(
+        fn merge_is_commutative_and_equals_adding_all_elements(
             one in prop::collection::vec(any::<u32>(), 0..100),
             other in prop::collection::vec(any::<u32>(), 0..100),
         ) {
@@ -331,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_one_is_a_single_run_of_zeros() {
+    fn empty_hyperloglog_encodes_as_one_run_of_zeros() {
         assert_eq!(
             Registers::default().encode(3000),
             b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff"
@@ -339,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_something_else_is_told_from_what_is_damaged() {
+    fn decode_distinguishes_other_strings_from_corrupt_hyperloglogs() {
         for text in [
             &b""[..],
             b"HYLL",

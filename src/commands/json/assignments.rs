@@ -1,4 +1,4 @@
-//! The commands that set, merge and delete values of any type.
+//! The commands that set, merge and delete JSON values of any type.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ enum When {
     Present,
 }
 
-/// Where a path lets a value be written.
+/// The locations that a write to a path affects.
 enum Target {
     Nowhere,
     Invalid(&'static str),
@@ -66,7 +66,7 @@ fn target(editor: &mut Editor, path: Path, when: When) -> Result<Target> {
     })
 }
 
-/// Each node once, and none that lies within another.
+/// Removes duplicate nodes, and descendants of other listed nodes.
 fn outermost(mut nodes: Vec<Node>) -> Vec<Node> {
     let mut all = BTreeSet::new();
     nodes.retain(|node| all.insert(node.address.clone()));
@@ -74,7 +74,8 @@ fn outermost(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
-/// Says whether anything was written. As in Redis, a place that is too deep is left out without an error.
+/// Writes `value` to the target, and returns whether anything was written. As in Redis, locations that would exceed the depth
+/// limit are silently skipped.
 fn assign(editor: &mut Editor, target: Target, value: &Json) -> Result<bool> {
     match target {
         Target::Invalid(error) => Err(error.into()),
@@ -107,7 +108,7 @@ fn ok_if(is_written: bool) -> Reply {
     if is_written { Reply::ok() } else { Reply::Nil }
 }
 
-/// Takes `FORMAT` and one of its two names for JSON text.
+/// Consumes `FORMAT JSON` or `FORMAT STRING`, which both mean JSON text.
 fn skip_format(call: &Call, options: &mut Cursor) -> Result<()> {
     if !options.take("FORMAT") {
         return Err(SYNTAX.into());
@@ -211,7 +212,7 @@ pub(super) fn merge(call: &Call, draft: &mut Draft) -> Answer {
     Ok(ok_if(is_written))
 }
 
-/// RFC 7396. Members that the patch does not name are not written.
+/// Applies a JSON Merge Patch (RFC 7396), writing only the members that the patch names.
 fn apply_patch(editor: &mut Editor, node: &Node, patch: &Json) -> Result<()> {
     let (Json::Object(_), Json::Object(members)) = (node.shallow(), patch) else {
         return editor.replace(node, &without_nulls(patch));
@@ -239,7 +240,7 @@ fn without_nulls(patch: &Json) -> Json {
     ))
 }
 
-/// As in Redis, the key goes with the last member or element of the root.
+/// Runs `JSON.DEL`. As in Redis, deleting the root's last member or element deletes the key.
 pub(super) fn del(call: &Call, draft: &mut Draft) -> Answer {
     let (key, path) = (call.arg(1), path_at(call, 2)?);
     let Some(mut editor) = Editor::open(draft, key)? else {
@@ -279,7 +280,7 @@ pub(super) fn clear(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(cleared))
 }
 
-/// Writes the item of a payload to an absent key.
+/// Restores a JSON document from a `DUMP` payload. The key must not exist.
 pub(in crate::commands) fn restore_document(
     draft: &mut Draft,
     key: &[u8],

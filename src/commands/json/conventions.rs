@@ -1,4 +1,4 @@
-//! What the JSON commands share: how they read arguments, and the forms of their replies and errors.
+//! Argument parsing, reply formats and errors shared by the JSON commands.
 
 use super::document::Result;
 use super::json_value::{Json, ParseError, Spacing};
@@ -25,7 +25,7 @@ pub(super) fn integer(arg: &[u8]) -> Result<i64> {
     Ok(parse_i64(arg).ok_or("Couldn't parse as integer")?)
 }
 
-/// The legacy path of the root, if the argument is left out.
+/// Returns the path at argument `at`, defaulting to the legacy root path `.`.
 pub(super) fn path_at<'a>(call: &Call<'a>, at: usize) -> Result<Path<'a>> {
     call.args.get(at).map_or(Ok("."), |arg| utf8(arg)).map(Path)
 }
@@ -38,12 +38,12 @@ pub(super) fn option_value<'a>(call: &Call, options: &mut Cursor<'a>) -> Result<
     )
 }
 
-/// A value to be stored.
+/// Parses a JSON value for storing.
 pub(super) fn json(arg: &[u8]) -> Result<Json> {
     Ok(Json::parse(utf8(arg)?, None)?)
 }
 
-/// A value to calculate or compare with. Here Redis gives a syntax error a code.
+/// Parses a JSON operand for arithmetic or comparison. For operands, Redis prefixes syntax errors with `ERR`.
 pub(super) fn operand(arg: &[u8]) -> Result<Json> {
     Json::parse(utf8(arg)?, None).map_err(|error| match error {
         ParseError::Syntax(error) => format!("ERR {error}").into(),
@@ -55,7 +55,7 @@ pub(super) fn count(number: impl TryInto<i64>) -> Reply {
     Reply::Int(number.try_into().unwrap_or(i64::MAX))
 }
 
-/// The reply to a JSONPath: nil for each value of another type than the command is for.
+/// Builds the array reply for a JSONPath, with nil for each match of the wrong type.
 pub(super) fn listed(results: Vec<Option<Reply>>) -> Reply {
     Reply::array(
         results
@@ -74,7 +74,7 @@ pub(super) enum ReplyFormat {
 }
 
 impl ReplyFormat {
-    /// `text` is what the command calls its default.
+    /// Parses a format name. `text` is the command's name for the default text format.
     pub fn named(name: &str, text: &str) -> Result<ReplyFormat> {
         match name {
             "EXPAND" => Ok(ReplyFormat::Expanded),
@@ -98,7 +98,7 @@ impl ReplyFormat {
     }
 }
 
-/// A value in the types of RESP3.
+/// Converts a JSON value to native RESP3 types.
 pub(super) fn expanded(value: Json) -> Reply {
     match value {
         Json::Null => Reply::Nil,

@@ -1,4 +1,4 @@
-//! Reading a stored document, only as far as a command needs it.
+//! Lazy reading of stored JSON documents.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::model::{Element, Fault, HeldKind, KeyReader};
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
-/// A value of a document, with the way to it.
+/// A value in a document, with its address and parent.
 pub(super) struct Located {
     pub address: Address,
     pub record: Record,
@@ -24,12 +24,12 @@ pub(super) struct Located {
 pub(super) type Node = Rc<Located>;
 
 impl Located {
-    /// Its value, without the children of a container.
+    /// Returns the value, without children if it is an array or object.
     pub fn shallow(&self) -> &Json {
         &self.record.value
     }
 
-    /// Nearest first.
+    /// Yields the ancestors from the parent up to the root.
     pub fn ancestors(&self) -> impl Iterator<Item = &Node> {
         std::iter::successors(self.parent.as_ref(), |node| node.parent.as_ref())
     }
@@ -51,14 +51,14 @@ fn span(range: &Range<Address>) -> Span<'_> {
     Span::new(&range.start.0, Some(&range.end.0))
 }
 
-/// Bounds the work of a command: each `..` or `[0,0]` of a short path multiplies it.
+/// A work budget for one command. Even a short path can be expensive, because each `..` or `[0,0]` multiplies the matches.
 pub(super) struct Effort {
     left: u64,
     pub growth: Growth,
 }
 
 impl Effort {
-    /// Counts a step that handles so many bytes.
+    /// Charges the budget for one operation on `bytes` bytes.
     pub fn spend(&mut self, bytes: usize) -> Result<()> {
         let left = self.left.checked_sub(1 + bytes as u64 / 1024);
         self.left = left.ok_or("ERR the path visits too many values")?;
@@ -72,7 +72,7 @@ impl Effort {
     }
 }
 
-/// A document for the length of one command.
+/// A document opened for one command.
 pub(super) struct Document<'a, L> {
     pub reader: &'a mut L,
     pub key: &'a [u8],
@@ -81,7 +81,7 @@ pub(super) struct Document<'a, L> {
 }
 
 impl<'a, L: KeyReader> Document<'a, L> {
-    /// None if the key is absent.
+    /// Returns `None` if the key does not exist.
     pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
         match reader.open(key, Kind::Json) {
             Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
@@ -112,7 +112,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         }))
     }
 
-    /// What is in the place of a node after the command's own changes.
+    /// Re-reads a node, to reflect the command's own changes.
     pub fn current(&mut self, node: &Node) -> Result<Option<Node>> {
         match &node.parent {
             Some(parent) => self.child(parent, node.address.clone()),
@@ -128,7 +128,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         self.child(object, object.address.member(name))
     }
 
-    /// In the order in which they are shown.
+    /// Returns a node's children in output order.
     pub fn children(&mut self, node: &Node) -> Result<Vec<Node>> {
         if !node.shallow().is_container() {
             return Ok(Vec::new());
@@ -149,7 +149,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         })
     }
 
-    /// Those elements with these indexes that an array has.
+    /// Returns the array elements in `indexes`, ignoring indexes past the end.
     pub fn elements(&mut self, array: &Node, indexes: Range<u64>) -> Result<Vec<Node>> {
         if indexes.is_empty() {
             return Ok(Vec::new());
@@ -191,7 +191,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(self.elements(array, index..index + 1)?.pop())
     }
 
-    /// A node's value with all that it contains.
+    /// Returns a node's value, including all nested values.
     pub fn value(&mut self, node: &Node) -> Result<Json> {
         let mut rows = JsonRows(self.descendants(node)?.into_iter().collect());
         Ok(rows.assemble(&node.address, node.shallow().clone()))
@@ -201,12 +201,12 @@ impl<'a, L: KeyReader> Document<'a, L> {
         nodes.iter().map(|node| self.value(node)).collect()
     }
 
-    /// The rows below a node, hidden ones too.
+    /// Returns all rows below a node, including those hidden by a conflicting parent.
     pub fn descendants(&mut self, node: &Node) -> Result<Vec<(Address, Record)>> {
         self.rows_below(&node.address, usize::from(node.record.may_have_children))
     }
 
-    /// Reads at least so many `levels`, and more while they have containers.
+    /// Reads descendant rows to a depth of at least `levels`, and deeper while a level has arrays or objects.
     pub fn rows_below(
         &mut self,
         address: &Address,
@@ -224,7 +224,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(all)
     }
 
-    /// Whether the store takes this name, and the bounds of the ranges below it.
+    /// Returns whether this address, and the range bounds for its descendants, fit the store's key length limit.
     pub fn fits(&self, address: &Address) -> bool {
         const OVERHEAD: usize = 16;
         self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
@@ -257,7 +257,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(rows)
     }
 
-    /// All rows of a range, if they are so few that an index of ranks would not pay.
+    /// Returns all rows in `range` if they are so few that reading them is cheaper than using the rank index.
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
         let (rows, next) = self

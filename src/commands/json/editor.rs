@@ -1,7 +1,7 @@
-//! Changing a stored document.
+//! Modification of stored JSON documents.
 //!
-//! A write also renews the rows of the containers above it, a few bytes each. Otherwise a concurrent removal of one of them
-//! would hide the write, against promise 3 (no lost writes). A removal renews nothing.
+//! A write also rewrites the small rows of all its ancestors. Otherwise a concurrent removal of an ancestor would hide the write,
+//! violating promise 3 (no lost writes). A removal rewrites no ancestors.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::model::{Draft, Fault, HeldKind, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
-/// What a row counts beside its name and value. All rows of a command must fit one message between nodes.
+/// The overhead charged per row, besides its name and value. All rows of a command must fit into one peer message.
 const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
 
 /// Whether a value may be written at this depth.
@@ -34,7 +34,7 @@ pub(super) struct Editor<'a, 'd> {
 }
 
 impl<'a, 'd> Editor<'a, 'd> {
-    /// None if the key is absent.
+    /// Returns `None` if the key does not exist.
     pub fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
         Document::open(draft, key)?.map(Editor::new).transpose()
     }
@@ -118,7 +118,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         self.remove_row(&node.address)
     }
 
-    /// Writes a container and those above it again, as they are.
+    /// Rewrites a container and its ancestors unchanged, so that they survive a concurrent removal.
     pub fn renew(&mut self, container: &Node) -> Result<()> {
         for node in std::iter::once(container).chain(container.ancestors()) {
             if !self.renewed.insert(node.address.clone()) {
@@ -138,9 +138,10 @@ impl<'a, 'd> Editor<'a, 'd> {
         Ok(())
     }
 
-    /// Former rows are looked for on at least so many `levels`: hidden ones must not appear in the new value.
+    /// Writes `value` at `address`. Deletes old descendant rows to a depth of at least `levels`, so that hidden rows cannot
+    /// reappear in the new value.
     fn write(&mut self, address: Address, ordinal: u64, value: &Json, levels: usize) -> Result<()> {
-        // Limits are checked before the costly part.
+        // Flatten first, so that the limits are checked before the expensive writes.
         let mut rows = Vec::new();
         self.flatten(address.clone(), ordinal, value, &mut rows)?;
         self.remove_below(&address, levels)?;

@@ -1,4 +1,4 @@
-//! A JSON value in memory, from and to text. Unlike `serde_json::Value`, it keeps the order of members.
+//! An in-memory JSON value with parsing and printing. Unlike `serde_json::Value`, it preserves member order.
 
 use std::fmt;
 
@@ -30,7 +30,7 @@ pub(super) enum ParseError {
     Limit(CommandError),
 }
 
-/// Redis has the same parser, and passes its message on without a code.
+/// Redis also uses `serde_json`, and returns its message without an error code.
 impl From<ParseError> for CommandError {
     fn from(error: ParseError) -> CommandError {
         match error {
@@ -40,7 +40,7 @@ impl From<ParseError> for CommandError {
     }
 }
 
-/// The white space of a text.
+/// The whitespace options for printing JSON.
 #[derive(Default)]
 pub(super) struct Spacing<'a> {
     pub indent: &'a str,
@@ -49,7 +49,7 @@ pub(super) struct Spacing<'a> {
 }
 
 impl Json {
-    /// With `floats`, the numbers that begin an array are rounded to that format.
+    /// Parses JSON text. If `floats` is set, the leading numbers of each array are rounded to that format.
     pub fn parse(text: &str, floats: Option<FloatFormat>) -> Result<Json, ParseError> {
         let mut builder = Builder {
             floats,
@@ -90,7 +90,7 @@ impl Json {
         self.is_array() || self.is_object()
     }
 
-    /// The levels of containers in it, itself included.
+    /// Returns the nesting depth; 0 for a scalar.
     pub fn depth(&self) -> usize {
         match self {
             Json::Array(items) => 1 + items.iter().map(Json::depth).max().unwrap_or(0),
@@ -108,7 +108,7 @@ impl Json {
         printer.out
     }
 
-    /// The white space is measured first, since short arguments can ask for any amount of it.
+    /// Prints the value with whitespace. Checks the whitespace size first, because short options can produce huge output.
     pub fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
         let white = self.white_space(spacing, 0);
         if white > MAX_STRING_BYTES {
@@ -123,7 +123,7 @@ impl Json {
         Ok(printer.out)
     }
 
-    /// An upper bound.
+    /// Returns an upper bound for the bytes of whitespace in the output.
     fn white_space(&self, spacing: &Spacing, depth: usize) -> usize {
         let line = spacing.newline.len() + depth * spacing.indent.len() + spacing.space.len();
         let add =
@@ -210,8 +210,8 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// The digits of the number that was just parsed. serde_json's floats can be off in the last place, so that a document
-    /// would change with every export and import.
+    /// Returns the source text of the number just parsed, for exact conversion. serde_json's floats can be off in the last digit,
+    /// which would change a document on every export and import.
     fn next_number(&mut self) -> Option<&str> {
         let (mut is_quoted, mut is_escaped) = (false, false);
         let start = self.unread.bytes().position(|byte| {

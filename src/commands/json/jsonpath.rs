@@ -1,19 +1,19 @@
 //! The syntax of paths: Redis' dialect of JSONPath, and its legacy form without `$`.
 //!
-//! The parser is our own because the libraries (`jsonpath-rust` 1.0, `serde_json_path` 0.7) implement RFC 9535. That refuses
-//! paths which Redis takes: `$.user-id`, `$.2024`, `$.[0]`, `=~`, and comparisons of several values. They also query a
-//! document in memory, so that a change of one field would read all of it.
+//! The parser is custom because the libraries (`jsonpath-rust` 1.0, `serde_json_path` 0.7) implement RFC 9535, which rejects
+//! syntax that Redis accepts: `$.user-id`, `$.2024`, `$.[0]`, `=~`, and comparisons of several values. They also need the
+//! document in memory, so changing one field would read all of it.
 
 use super::json_value::Json;
 use crate::commands::core::errors::CommandError;
 
-/// Most levels of filters and parentheses, which are parsed and evaluated by recursion.
+/// Maximum nesting of filters and parentheses, which are parsed and evaluated recursively.
 const MAX_NESTING: usize = 64;
 
-/// The parsed form of a path is many times as large as its text.
+/// Limits the path length, because a parsed path is many times larger than its text.
 const MAX_PATH_BYTES: usize = 1 << 20;
 
-/// A path as a client sent it. As in Redis, it is parsed only when there is a document.
+/// An unparsed path. As in Redis, it is parsed only if the document exists.
 #[derive(Clone, Copy)]
 pub(super) struct Path<'a>(pub &'a str);
 
@@ -26,7 +26,7 @@ pub(super) enum Selector {
         step: usize,
     },
     Children,
-    /// The value itself and all that it contains.
+    /// The value itself and all nested values (`..`).
     Descendants,
     Filter(Condition),
 }
@@ -68,7 +68,7 @@ impl From<PathError> for CommandError {
 }
 
 impl Path<'_> {
-    /// A legacy path is answered with one value, a JSONPath with a list.
+    /// Returns whether the path uses the legacy syntax, which yields one value instead of a list.
     pub fn is_legacy(self) -> bool {
         !matches!(self.0.as_bytes(), [b'$'] | [b'$', b'.' | b'[', ..])
     }
@@ -106,14 +106,14 @@ impl Path<'_> {
 }
 
 struct Parser<'a> {
-    /// Never begins with a space.
+    /// The unparsed input, without leading spaces.
     rest: &'a str,
     length: usize,
     nesting: usize,
 }
 
 impl<'a> Parser<'a> {
-    /// What follows `$` or `@`. The first name needs no dot.
+    /// Parses the selectors after `$` or `@`. The first name needs no dot.
     fn selectors(&mut self) -> Result<Vec<Selector>, PathError> {
         let mut selectors = Vec::from_iter(self.shorthand());
         loop {
@@ -221,7 +221,7 @@ impl<'a> Parser<'a> {
             .ok_or(error)
     }
 
-    /// Only the quote and the backslash can be escaped.
+    /// Parses a quoted string, in which only the quote and the backslash can be escaped.
     fn string(&mut self) -> Result<String, PathError> {
         let (mut chars, mut text) = (self.rest.chars(), String::new());
         let quote = chars
@@ -240,7 +240,7 @@ impl<'a> Parser<'a> {
         Ok(text)
     }
 
-    /// One that overflows lies beyond every array.
+    /// Parses an array index, saturating on overflow.
     fn integer(&mut self) -> Result<i64, PathError> {
         let error = self.error("an index");
         let word = self

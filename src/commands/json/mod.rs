@@ -20,7 +20,6 @@ use super::help;
 const SINCE: &str = "8.0.0";
 const BY_VALUES: &str = "O(N), N the number of values that are visited, returned or changed";
 
-/// The family's commands.
 pub static TABLE: &[Spec] = &[
     write(
         "JSON.ARRAPPEND",

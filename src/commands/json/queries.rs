@@ -82,7 +82,7 @@ fn formatted(document: &mut Viewed, path: Path, format: ReplyFormat, spacing: &S
     Ok(Reply::Array(replies))
 }
 
-/// What one path selects, or an object with a member for each of several.
+/// Returns the matches of a single path or, for several paths, an object keyed by path.
 fn gather(document: &mut Viewed, paths: &[Path]) -> Result<Json> {
     let is_legacy = paths.iter().all(|path| path.is_legacy());
     if let [path] = paths {
@@ -126,15 +126,16 @@ pub(super) fn mget(call: &Call, view: &mut View) -> Answer {
     Ok(listed(results))
 }
 
-/// What a legacy path is answered with when it selects nothing.
+/// The reply when a legacy path matches nothing.
 #[derive(PartialEq)]
 enum IfAbsent {
-    /// A malformed path too.
+    /// Reply nil, also for a malformed path.
     Nil,
     Error,
 }
 
-/// Answers for each selected value, or for the first of a legacy path. None if that one has the wrong type.
+/// Calls `answer` for each match, or only for the first match of a legacy path. Returns `None` if that first match has the wrong
+/// type.
 fn inspect(
     mut document: Viewed,
     path: Path,
@@ -285,7 +286,7 @@ pub(super) fn resp(call: &Call, view: &mut View) -> Answer {
     Ok(reply?.unwrap_or(Reply::Nil))
 }
 
-/// A container is an array that begins with its bracket.
+/// Converts a value for `JSON.RESP`: arrays and objects become RESP arrays that start with `[` or `{`.
 fn bracketed(value: Json) -> Reply {
     let open = |bracket| std::iter::once(Reply::status(bracket));
     match value {

@@ -10,10 +10,10 @@ use super::json_value::Json;
 use super::jsonpath::{Comparison, Condition, Operand, Path, Selector};
 use crate::model::KeyReader;
 
-/// A compiled pattern can take megabytes, and a document can supply any number of them.
+/// Limits the regex cache: a compiled pattern can take megabytes, and a document can supply any number of patterns.
 const CACHED_PATTERNS: usize = 16;
 
-/// Compiling a pattern counts like reading so many bytes.
+/// Compiling a regex costs as much of the work budget as reading this many bytes.
 const PATTERN_EFFORT: usize = 64 << 10;
 
 impl<L: KeyReader> Document<'_, L> {
@@ -21,7 +21,7 @@ impl<L: KeyReader> Document<'_, L> {
         self.follow(&path.parse()?)
     }
 
-    /// For the commands in which Redis takes a malformed path to select nothing.
+    /// Like `select`, but returns `None` for a malformed path, which some Redis commands treat as no match.
     pub fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
         path.parse()
             .ok()
@@ -40,7 +40,7 @@ impl<L: KeyReader> Document<'_, L> {
     }
 }
 
-/// An index from 0 to `length`; a negative one counts from the end.
+/// Clamps an index to `0..=length`. A negative index counts from the end.
 pub(super) fn clamped(index: i64, length: u64) -> u64 {
     if index < 0 {
         length.saturating_add_signed(index)
@@ -52,7 +52,7 @@ pub(super) fn clamped(index: i64, length: u64) -> u64 {
 struct Search<'a, 'd, L> {
     document: &'a mut Document<'d, L>,
     root: Node,
-    /// A malformed pattern matches nothing.
+    /// Compiled regexes; `None` for a malformed pattern, which matches nothing.
     patterns: BTreeMap<String, Option<Regex>>,
 }
 
@@ -99,7 +99,7 @@ impl<L: KeyReader> Search<'_, '_, L> {
             }
             Selector::Children => found.extend(self.document.children(&node)?),
             Selector::Descendants => {
-                // Another selector always follows, and finds nothing in a scalar.
+                // Skip scalars: another selector always follows `..`, and it cannot match inside a scalar.
                 let mut stack = vec![node];
                 while let Some(node) = stack.pop() {
                     let children = self.document.children(&node)?.into_iter();
@@ -135,7 +135,7 @@ impl<L: KeyReader> Search<'_, '_, L> {
             }
             Condition::Exists(operand) => Ok(!self.values(operand, node, false)?.is_empty()),
             Condition::Compare(left, comparison, right) => {
-                // No container equals a literal, so it need not be read for one.
+                // An array or object never equals a literal, so its contents need not be read for that comparison.
                 let whole = ![left, right]
                     .iter()
                     .any(|it| matches!(it, Operand::Literal(_)));
@@ -163,7 +163,8 @@ impl<L: KeyReader> Search<'_, '_, L> {
         }
     }
 
-    /// For `!=` it looks for an equal pair.
+    /// Returns whether any pair of values satisfies the comparison. For `!=` it tests equality, and the caller negates the
+    /// result.
     fn any_pair(&mut self, left: &[Json], comparison: Comparison, right: &[Json]) -> Result<bool> {
         for (one, other) in left
             .iter()
@@ -212,7 +213,7 @@ impl<L: KeyReader> Search<'_, '_, L> {
     }
 }
 
-/// None for containers, and for values of different types.
+/// Compares two scalars. Returns `None` for arrays, objects and values of different types.
 fn order(one: &Json, other: &Json) -> Option<Ordering> {
     match (one, other) {
         (Json::Null, Json::Null) => Some(Ordering::Equal),

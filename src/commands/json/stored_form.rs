@@ -1,14 +1,16 @@
-//! The rows of a document: one for each scalar, array and object.
+//! The storage format of a JSON document: one row per scalar, array and object.
 //!
 //! ```text
 //! name  = depth step*                       step = 1 member 0xff | 2 position 0
 //! value = ordinal type payload              an object's payload is the ordinal for its next member
 //! ```
 //!
-//! With the depth first, the children of a container are adjacent, so ranks give lengths and indexes, and a subtree is one
-//! range on each level. Members are shown by their ordinals. Elements have the positions of lists, so an insertion moves none.
+//! Row names start with the depth, so a container's children are adjacent: row ranks give lengths and indexes, and a subtree is
+//! one range per level. Object members are ordered by ordinal. Array elements use stable list positions, so an insertion moves no
+//! other element.
 //!
-//! Of siblings the later stamp is shown. A row is hidden unless its parent shows the type of container that its step names.
+//! Among concurrent versions of a row, reads use the latest timestamp. A row is hidden unless its parent has the matching type:
+//! an object for a member, an array for an element.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,7 +28,7 @@ use crate::rdb::write::EncodedValue;
 const MEMBER: u8 = 1;
 const ELEMENT: u8 = 2;
 
-/// The name of a row.
+/// The row name of a JSON value, which encodes its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(pub Bytes);
 
@@ -47,8 +49,8 @@ impl Address {
         self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
     }
 
-    /// For an array that is written whole. All nodes choose the same positions, or two sides that save the same document
-    /// would double its arrays.
+    /// Returns an element's address in an array that is written whole. All nodes choose the same positions; otherwise concurrent
+    /// writes of one document would duplicate its array elements.
     pub fn initial_element(&self, index: u64) -> Address {
         self.element(&Position::between(
             None,
@@ -57,7 +59,7 @@ impl Address {
         ))
     }
 
-    /// The rows that `container` shows, if it is the value here.
+    /// Returns the row range of the children of `container`, the array or object at this address.
     pub fn children(&self, container: &Json) -> Range<Address> {
         let step = if container.is_array() {
             ELEMENT
@@ -67,12 +69,12 @@ impl Address {
         self.below(1, &[&[step]])..self.below(1, &[&[step + 1]])
     }
 
-    /// All rows that lie so many levels below, hidden ones too.
+    /// Returns the range of all rows exactly `levels` below this address, including hidden rows.
     pub fn descendants(&self, levels: usize) -> Range<Address> {
         self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[ELEMENT + 1]])
     }
 
-    /// The member name or encoded position that leads here.
+    /// Returns the last path component: a member name or an encoded array position.
     pub fn step_from(&self, parent: &Address) -> &[u8] {
         self.0
             .get(parent.0.len() + 1..self.0.len().saturating_sub(1))
@@ -92,11 +94,11 @@ impl Address {
 /// The content of a row.
 #[derive(Clone)]
 pub(super) struct Record {
-    /// A container is empty here.
+    /// Arrays and objects are empty here, because their children have separate rows.
     pub value: Json,
     pub ordinal: u64,
     pub next_ordinal: u64,
-    /// Also true of a scalar with siblings, which may be containers.
+    /// Also true for a scalar with concurrent versions, which may be arrays or objects.
     pub may_have_children: bool,
 }
 
@@ -133,7 +135,7 @@ pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
 }
 
 impl Record {
-    /// Stands in for the root of a key that has only other rows: its deletion had missed them.
+    /// Returns a placeholder root for a document whose root row was deleted while other rows survived.
     pub fn missing_root() -> Record {
         Record {
             value: Json::Object(Box::default()),
@@ -192,7 +194,7 @@ impl Record {
     }
 }
 
-/// Rows that are put together to a value.
+/// Collects rows and assembles them into a JSON value.
 #[derive(Default)]
 pub(in crate::commands) struct JsonRows(pub(super) BTreeMap<Address, Record>);
 
@@ -212,7 +214,7 @@ impl JsonRows {
         EncodedValue::json(&self.assemble(&Address::root(), root.value).compact())
     }
 
-    /// Moves its children into the value at `address`.
+    /// Fills `value`, the container at `address`, with its descendants from the collected rows.
     pub(super) fn assemble(&mut self, address: &Address, mut value: Json) -> Json {
         if !value.is_container() {
             return value;

@@ -17,7 +17,7 @@ use crate::commands::core::errors::Answer;
 use crate::model::Draft;
 use crate::resp::Reply;
 
-/// Changes each selected value in turn. `change` returns none for one of the wrong type.
+/// Applies `change` to each match. `change` returns `None` for a value of the wrong type.
 fn update<T>(
     call: &Call,
     draft: &mut Draft,
@@ -38,7 +38,7 @@ fn update<T>(
     Ok(results)
 }
 
-/// A legacy path is answered with the last result, or with `error`.
+/// Replies with all results for a JSONPath. For a legacy path, replies with the last result, or with `error` if there is none.
 fn reply_to(path: Path, results: Vec<Option<Reply>>, error: &'static str) -> Answer {
     if path.is_legacy() {
         Ok(results.into_iter().flatten().next_back().ok_or(error)?)
@@ -175,7 +175,7 @@ pub(super) fn arrappend(call: &Call, draft: &mut Draft) -> Answer {
     reply_to(path, results, NO_ARRAY)
 }
 
-/// Redis' order of changes to arrays, step by step from the root: inner ones and higher indexes first.
+/// One path component of a sort key that reproduces Redis' order of array updates: nested arrays and higher indexes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Turn {
     Member(Vec<u8>),
@@ -197,7 +197,7 @@ fn turn_of(node: &Node) -> Vec<Turn> {
     turns
 }
 
-/// Changes the selected arrays, of which `change` is given the length too.
+/// Calls `change` with each selected array and its length.
 fn update_arrays(
     call: &Call,
     draft: &mut Draft,
@@ -245,7 +245,7 @@ pub(super) fn arrpop(call: &Call, draft: &mut Draft) -> Answer {
     } else {
         (ReplyFormat::Text, 2)
     };
-    // Redis also pops the last element for an index that is no number.
+    // As in Redis, a non-numeric index pops the last element.
     let (path, index) = (path_at(call, at)?, integer(call.arg(at + 1)).unwrap_or(-1));
     if path.is_legacy() && format != ReplyFormat::Text {
         return Err("Legacy paths are supported only with FORMAT STRINGS".into());

@@ -1,4 +1,4 @@
-//! Commands that wait for an element: what they do when there is one, and how they wait when there is none.
+//! Blocking list commands: their handlers and wait conditions.
 
 use super::push_pop::{Counted, counted_keys_at, ends_moved, move_element, pop_first};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};

@@ -1,4 +1,4 @@
-//! Commands that reach into lists: by index, by value, from one index to another.
+//! List commands that access elements by index, value or range.
 
 use std::ops::ControlFlow;
 
@@ -23,8 +23,8 @@ pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
     Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
-/// First and number of the elements from `start` to `stop`, both included and from the end if negative; as many as there
-/// are among `count`.
+/// Clamps the inclusive range `start..=stop` to a list of `count` elements, and returns (first index, length). Negative indexes
+/// count from the end.
 fn between(start: i64, stop: i64, count: u64) -> (u64, u64) {
     let from_front = |index: i64| {
         if index < 0 {
@@ -111,8 +111,7 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Looks for one element after the other that equals `wanted`, from an end on. `found` is told of each and its distance
-/// from there.
+/// Scans up to `most` elements from one end. Calls `found` with each element equal to `wanted` and its distance from that end.
 fn seek(
     reader: &mut impl KeyReader,
     (key, held): (&[u8], HeldKind),
@@ -161,7 +160,7 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     Ok(int_reply(held.count.saturating_add(1)))
 }
 
-/// Between which two elements the place before or behind a pivot lies.
+/// The positions of the elements on either side of an insertion point.
 type Neighbours = (Option<Position>, Option<Position>);
 
 fn neighbours(
@@ -336,7 +335,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
     })
 }
 
-/// Writes a list in place of all that is there; nothing leaves the key absent.
+/// Replaces the key's value with a list. An empty list deletes the key.
 pub fn replace(draft: &mut Draft, key: &[u8], elements: &[Bytes]) -> Result<(), Fault> {
     draft.remove(key)?;
     if elements.is_empty() {

@@ -1,4 +1,4 @@
-//! What must hold of a list that two sides change at the same time, whatever they do.
+//! Property tests for concurrent list operations on two replicas.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 
-/// What one side does, and where in the list as it has it.
+/// An operation code, and an index into the replica's current list.
 type Step = (u8, usize);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -34,7 +34,7 @@ fn list(side: &mut TestReplica) -> Vec<String> {
         .collect()
 }
 
-/// Does one thing after the other; what is put has a name that nothing else has. Answers all that were put.
+/// Runs the operations in order, giving each inserted element a unique value. Returns the inserted values.
 fn act(side: &mut TestReplica, name: char, steps: &[Step]) -> Vec<String> {
     let mut put = Vec::new();
     for (number, (what, at)) in steps.iter().enumerate() {
@@ -69,11 +69,10 @@ fn among(list: &[String], of: &[String]) -> Vec<String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Both sides become the same list; what one put and did not take away again is in it, what one
-    /// took is not, and the order in which each side had its elements stays. A second round, from
-    /// what that made.
+    /// Over one or two rounds, the replicas converge. The merged list has exactly the elements that neither removed, and
+    /// preserves each replica's order.
     #[test]
-    fn two_sides_keep_what_both_put_in_an_order_that_both_had(
+    fn concurrent_list_edits_converge_and_preserve_each_replicas_order(
         before in steps(),
         rounds in proptest::collection::vec((steps(), steps(), any::<bool>()), 1..3),
     ) {
@@ -96,7 +95,7 @@ proptest! {
             }
             let merged = list(one);
             prop_assert_eq!(&merged, &list(other));
-            // Each side has taken away what it knew and has no more.
+            // An element that a replica has seen but does not hold was removed by that replica.
             let (common, put) = (&common, &put);
             let kept = |side: usize| {
                 common.iter().chain(&put[side]).filter(move |known| had[side].contains(known)).cloned()

@@ -1,8 +1,7 @@
-//! The list family: a row for each element, named by its position. Concurrent pushes all survive,
-//! in the same order on every replica. An element that two sides pop concurrently is delivered by
-//! both.
+//! List commands. Each element is a row keyed by its position. Concurrent pushes all survive, in the same order on every replica.
+//! If two replicas pop an element concurrently, both deliver it.
 //!
-//! Lists of one partition are changed together. A move between two partitions is a push, then a removal.
+//! Lists in one partition change atomically. The fallback for a move between partitions is a push followed by a removal.
 
 mod blocking;
 mod inner;
@@ -28,7 +27,6 @@ pub use inner::{at_index, replace};
 pub use push_pop::{End, ends_moved, pop_first, push};
 pub use walk::{slice, walk};
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("LPUSH", "key element [element ...]", push_pop::lpush)
         .doc(
@@ -214,7 +212,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::List, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-/// How Redis would keep a list.
+/// The `OBJECT ENCODING` reported for lists.
 pub const ENCODING: &str = "quicklist";
 
 fn pop_event(end: End) -> &'static str {
@@ -228,7 +226,8 @@ fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
     smallvec![pop_event(end)]
 }
 
-/// The target of a move grows, its source shrinks, and a list that is both keeps its length.
+/// Derives a move's events from the list's change in length: the target grows, the source shrinks, and a rotated list keeps its
+/// length.
 fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
     let Ok((from, to)) = ends_moved(call) else {
         return EventNames::new();
@@ -241,7 +240,7 @@ fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
     }
 }
 
-/// `LEFT` or `RIGHT`.
+/// Parses `LEFT` or `RIGHT`.
 fn end_of(arg: &Bytes) -> Result<End, CommandError> {
     if arg.eq_ignore_ascii_case(b"LEFT") {
         Ok(End::Left)

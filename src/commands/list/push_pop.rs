@@ -1,4 +1,4 @@
-//! Commands at the ends of lists: a push, a pop or a move touches the rows of its elements, however long the list is.
+//! List push, pop and move commands. They touch only the affected elements' rows, regardless of the list's length.
 
 use bytes::Bytes;
 
@@ -20,19 +20,17 @@ use crate::resp::Reply;
 /// An end of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// Where its first element is.
     Left,
-    /// Where its last element is.
     Right,
 }
 
-/// Decodes a position from a row's name. Any other name is a fault.
+/// Decodes a list position from a row name. An invalid name is a storage fault.
 pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
     Position::decode(name)
         .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
 }
 
-/// Puts elements one after the other at an end of a list, which was begun.
+/// Pushes elements in order onto one end of a list. The caller must have called `Draft::begin`.
 pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Result<(), Fault> {
     let bounds = draft.part(key, Kind::List)?.and_then(|part| part.bounds);
     let outermost = bounds.map(|bounds| {
@@ -61,7 +59,7 @@ pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Resu
     Ok(())
 }
 
-/// Takes up to `count` elements from an end of what was opened, and answers them in that order.
+/// Pops up to `count` elements from one end of a list, and returns them in pop order.
 pub(super) fn pop(
     draft: &mut Draft,
     key: &[u8],
@@ -91,7 +89,7 @@ pub(super) fn remove(
         .try_for_each(|element| draft.remove_found(key, held, element).map(drop))
 }
 
-/// Removes a list as a whole; not if the key holds something beside it.
+/// Deletes the whole list. Does nothing and returns false if the key also holds a concurrent value of another type.
 pub(super) fn remove_all(draft: &mut Draft, key: &[u8]) -> Result<bool, Fault> {
     let holds = draft.holds(key)?;
     if holds.text || holds.parts.len() > 1 {
@@ -100,7 +98,7 @@ pub(super) fn remove_all(draft: &mut Draft, key: &[u8]) -> Result<bool, Fault> {
     draft.remove(key)
 }
 
-/// Takes up to `count` elements from an end of the first key that has any; none if all are absent.
+/// Pops up to `count` elements from the first non-empty list. Returns `None` if no key exists.
 pub fn pop_first<'k>(
     draft: &mut Draft,
     keys: impl IntoIterator<Item = &'k Bytes>,
@@ -186,7 +184,7 @@ pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
     counted_keys_at(args, 1)
 }
 
-/// The keys behind their number at `at`.
+/// Returns the positions of the keys that follow the key count at argument `at`.
 pub(super) fn counted_keys_at(args: &[Bytes], at: usize) -> Vec<usize> {
     Keys::Counted { at, beside: false }.positions(args)
 }
@@ -195,7 +193,7 @@ pub(super) fn lmpop(call: &Call, draft: &mut Draft) -> Answer {
     Counted::parse(call, 1)?.pop(draft)
 }
 
-/// What `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]` asks for.
+/// The parsed arguments `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]`.
 pub(super) struct Counted<'a> {
     keys: &'a [Bytes],
     end: End,
@@ -203,7 +201,7 @@ pub(super) struct Counted<'a> {
 }
 
 impl<'a> Counted<'a> {
-    /// Reads it from argument `at` on.
+    /// Parses the arguments starting at position `at`.
     pub(super) fn parse(call: &Call<'a>, at: usize) -> Result<Counted<'a>, CommandError> {
         let number = |arg: &Bytes| {
             parse_i64(arg)
@@ -264,7 +262,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
     };
     let text = element.text(draft.now());
     if source == target && (held.count == 1 || from == to) {
-        // It goes where it is.
+        // The element would return to the same position, so rewrite it in place.
         let name = &element.name;
         draft.put_element(
             source,
@@ -281,8 +279,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
     Ok(Reply::Bulk(text))
 }
 
-/// Which end of `source` and of `target` a command moves an element between: LMOVE and kin, for those whose keys lie in
-/// several partitions.
+/// Returns the source end and the target end of `LMOVE`, `RPOPLPUSH` or their blocking forms.
 pub fn ends_moved(call: &Call) -> Result<(End, End), CommandError> {
     match call.spec.name {
         "LMOVE" | "BLMOVE" => Ok((end_of(call.arg(3))?, end_of(call.arg(4))?)),

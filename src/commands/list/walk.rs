@@ -8,10 +8,10 @@ use super::End;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Element, Fault, KeyReader};
 
-/// Elements of the first page: a command that looks at an end wants few of them.
+/// The first page is small, because most commands need only a few elements at one end.
 const FIRST_PAGE: usize = 8;
 
-/// Calls `each` with every element of what was opened, from an end on, until it has seen enough.
+/// Calls `each` for every element of a list, starting from one end, until it returns `Break`.
 pub fn walk(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -46,7 +46,7 @@ fn walk_in_pages(
     }
 }
 
-/// Up to `len` elements of what was opened, in the order from an end.
+/// Returns up to `len` elements from one end of a list, outermost first.
 pub fn from_end(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -82,7 +82,7 @@ pub fn from_end(
     Ok(taken)
 }
 
-/// `len` elements of what was opened from index `first` on.
+/// Returns up to `len` list elements, starting at index `first`.
 pub fn slice(
     reader: &mut impl KeyReader,
     key: &[u8],

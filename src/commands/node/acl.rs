@@ -1,4 +1,4 @@
-//! The rows of `ACL`. Subcommands that need the command table run through [`Host::acl`].
+//! Declares the `ACL` subcommands. Those that need the command table run through [`Host::acl`].
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, misused};
@@ -9,7 +9,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("CAT", "[category]", |call, session, host| {
         host.acl(AclCommand::Cat, call, session)
@@ -124,7 +123,7 @@ fn who_am_i(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     Ok(Reply::Bulk(session.user.clone()))
 }
 
-/// Hexadecimal digits for as many bits as are asked for, rounded up to whole digits.
+/// Returns the requested number of random bits in hexadecimal, rounded up to whole digits.
 fn gen_pass(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     const MAX_BITS: usize = 4096;
     let bits = match call.args {
@@ -141,7 +140,7 @@ fn gen_pass(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::bulk(digits[..bits.div_ceil(4)].to_owned()))
 }
 
-/// As in Redis 7.2, this node's connections of all users but `default` end.
+/// Runs `ACL LOAD`. As in Redis 7.2, it closes this node's connections of all users except `default`.
 fn load(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     host.load_users()?;
     let others = host

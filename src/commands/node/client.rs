@@ -1,4 +1,4 @@
-//! `CLIENT`: what a connection says of itself and asks of the others.
+//! `CLIENT`: inspects and controls client connections.
 
 use super::connection::{check_name, is_plain};
 use super::{client_kill, client_list, client_tracking};
@@ -12,7 +12,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, Spec};
 use crate::commands::help;
 use crate::resp::{Protocol, Reply};
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).mark(Mark::ChangesTracking).doc(
         "Says whether the next command's keys are tracked.",
@@ -174,7 +173,7 @@ fn no_touch(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Nodes have one address each, as they announce it: whichever kind is asked for gets that.
+/// Runs `CLIENT MAINT_NOTIFICATIONS`. A node announces only one address, which serves every endpoint type.
 fn maint_notifications(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let wanted = on_or_off(call.arg(2))?;
     let kind = match &call.args[3..] {
@@ -262,7 +261,7 @@ mod tests {
         "-ERR Client names cannot contain spaces, newlines or special characters.\r\n";
 
     #[test]
-    fn a_name_is_kept_until_it_is_emptied() {
+    fn client_name_is_validated_and_cleared_by_an_empty_string() {
         let mut bench = Bench::new();
         bench.check("CLIENT GETNAME", "$-1\r\n");
         bench.check("CLIENT SETNAME x", "+OK\r\n");
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_library_may_say_what_it_is() {
+    fn client_setinfo_stores_library_name_and_version() {
         let mut bench = Bench::new();
         bench.check("CLIENT SETINFO LIB-NAME redis-py", "+OK\r\n");
         bench.check("CLIENT SETINFO lib-ver 8.1.0", "+OK\r\n");
@@ -293,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_stop_and_come_back() {
+    fn client_reply_suppresses_and_restores_replies() {
         let mut bench = Bench::new();
         bench.check("CLIENT REPLY SKIP", "");
         bench.check("PING", "");
@@ -308,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_off_says_so() {
+    fn tracking_commands_report_that_tracking_is_off() {
         let mut bench = Bench::new();
         bench.check("CLIENT GETREDIR", ":-1\r\n");
         bench.check("CLIENT TRACKING OFF", "+OK\r\n");
@@ -328,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_need_a_protocol_that_has_room_for_them() {
+    fn maintenance_notifications_require_resp3() {
         let mut bench = Bench::new();
         let on = "CLIENT MAINT_NOTIFICATIONS ON";
         bench.check(
@@ -356,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_connection_are_switched() {
+    fn no_evict_and_no_touch_set_the_connection_flags() {
         let mut bench = Bench::new();
         bench.check("CLIENT NO-EVICT on", "+OK\r\n");
         bench.check("CLIENT NO-TOUCH ON", "+OK\r\n");
@@ -366,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_handed_to_the_node() {
+    fn client_pause_validates_its_arguments_and_pauses_the_node() {
         let mut bench = Bench::new();
         bench.check("CLIENT PAUSE 1000 WRITE", "+OK\r\n");
         let paused = bench.host.paused.lock().unwrap().take();
@@ -395,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_waits_is_woken() {
+    fn client_unblock_wakes_only_blocked_clients() {
         let mut bench = Bench::new();
         let waiting = ClientFacts {
             session: Session {

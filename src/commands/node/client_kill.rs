@@ -1,4 +1,4 @@
-//! `CLIENT KILL`: its old form with an address, its new one with filters that must all fit.
+//! `CLIENT KILL`: the old form takes an address, and the new form takes filters that must all match.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
-/// In the notation of Redis' documentation.
+/// The syntax of `CLIENT KILL`, in the notation of Redis' documentation.
 pub(super) const SYNTAX_TEXT: &str = "<ip:port | <[ID client-id] | [TYPE <NORMAL | MASTER | SLAVE | REPLICA | PUBSUB>] | \
      [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] | [MAXAGE maxage] ...>>";
 
@@ -40,7 +40,7 @@ pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answe
     }
 }
 
-/// What a connection must be like.
+/// The conditions that a connection must meet to be closed.
 #[derive(Default)]
 struct Filter<'a> {
     id: Option<u64>,
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_form_answers_a_status_and_may_hit_the_caller() {
+    fn kill_by_address_returns_ok_and_can_close_the_caller() {
         let mut bench = bench();
         bench.check("CLIENT KILL 10.0.0.1:2", "+OK\r\n");
         assert_eq!(killed(&bench), [8]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_form_counts_what_fits_all_filters_and_spares_the_caller() {
+    fn kill_by_filter_counts_matches_and_skips_the_caller_by_default() {
         let mut bench = bench();
         bench.check("CLIENT KILL TYPE normal", ":3\r\n");
         assert_eq!(
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_filters_end_nobody() {
+    fn invalid_kill_filters_close_no_connection() {
         let mut bench = bench();
         bench.check(
             "CLIENT KILL ID 0",

@@ -14,16 +14,16 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
-/// Kinds of connections that Redis tells apart.
+/// Redis' client types, for the `TYPE` filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Kind {
     /// A client that sends commands.
     Normal,
-    /// One that has subscribed.
+    /// A client with subscriptions.
     PubSub,
-    /// One that has sent `SYNC` or `PSYNC`.
+    /// A Redis replica: a client that has sent `SYNC` or `PSYNC`.
     Follower,
-    /// A link to or from another node: never among the connections listed here.
+    /// Redis' `master` type. It matches nothing, because links between nodes are not listed.
     Other,
 }
 
@@ -112,7 +112,7 @@ impl Wanted {
     }
 }
 
-/// All connections in the order of their ids; the caller's own as it is at this very command.
+/// Returns all connections sorted by id, with the caller's entry updated for the current command.
 pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Vec<ClientFacts> {
     let mut all = host.clients();
     match all.iter_mut().find(|facts| facts.session.id == session.id) {
@@ -131,7 +131,7 @@ pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Ve
     all
 }
 
-/// Bytes of a request as libraries write it: what the buffer holds while it runs.
+/// Returns the RESP-encoded size of a request, which is reported as the query buffer's length.
 fn request_bytes(args: &[Bytes]) -> u64 {
     let line = |number: usize| 3 + number.checked_ilog10().unwrap_or(0) as usize + 1;
     args.iter().fold(line(args.len()), |sum, arg| {
@@ -139,7 +139,7 @@ fn request_bytes(args: &[Bytes]) -> u64 {
     }) as u64
 }
 
-/// One line with its end, the fields as in Redis 7.2.
+/// Formats a newline-terminated `CLIENT LIST` line with the fields of Redis 7.2.
 pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
     let session = &facts.session;
     let mut line = String::with_capacity(400);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_described_in_redis_fields() {
+    fn client_info_has_the_redis_fields() {
         let mut bench = bench();
         bench.check("CLIENT INFO", &format!("${}\r\n{OWN}\r\n", OWN.len()));
         bench.run("HELLO 3");
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_in_the_order_of_ids_and_shows_the_caller_as_it_is_now() {
+    fn client_list_is_sorted_by_id_and_shows_the_callers_current_state() {
         let mut bench = bench();
         bench.host.others = vec![
             other(3),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_can_be_narrowed() {
+    fn client_list_filters_by_id_and_type() {
         let mut bench = bench();
         bench.host.others = vec![other(3), other(8)];
         assert_eq!(bench.run("CLIENT LIST ID 8 77 3").matches("id=").count(), 2);

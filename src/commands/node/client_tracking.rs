@@ -1,4 +1,5 @@
-//! `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`. They change only the session, and the server follows it.
+//! `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`. They only access the session; the server then applies its
+//! tracking options.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::resp::Reply;
 const DISABLE_FIRST: &str =
     "before disabling tracking for this client, and then re-enabling it with a different mode.";
 
-/// The words behind `ON` or `OFF`.
+/// The options after `CLIENT TRACKING ON` or `OFF`.
 #[derive(Default)]
 struct Asked<'a> {
     redirect: Option<u64>,
@@ -100,7 +101,8 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// A prefix that fits some of the same keys. Only the empty one and the two neighbours can, since no others overlap.
+/// Finds a stored prefix that overlaps `prefix`. Non-empty stored prefixes are disjoint, so only the empty prefix and the two
+/// sorted neighbours need checking.
 fn overlapping<'a>(all: &'a BTreeSet<Bytes>, prefix: &Bytes) -> Option<&'a Bytes> {
     let before = all.range::<Bytes, _>(..prefix).next_back();
     let after = all.range::<Bytes, _>(prefix..).next();

@@ -1,10 +1,9 @@
-//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where
-//! only KEYSLOT, which needs no cluster, answers. In cluster mode (`cluster-port`): one node for
-//! each slot, no replicas, the same from every node. Redis' commands that change members are
-//! refused, with the name of this store's own.
+//! `CLUSTER` and related commands. In standalone mode only `KEYSLOT` works. In cluster mode (`cluster-port`), all nodes report
+//! the same map, with one node per slot and no replicas. Redis' membership commands return an error that names the redynamo
+//! equivalent.
 //!
-//! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, and plain
-//! ones must not.
+//! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, which standalone
+//! clients must not do.
 
 use std::fmt::Write;
 
@@ -20,7 +19,6 @@ use crate::commands::help;
 use crate::resp::Reply;
 use crate::ring::slot::{SLOTS, Slot};
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     accepted("ASKING", "").flags(Flags::FAST).categories(CONNECTION).doc(
         "Lets a cluster client follow a key that moves; on the cluster face, where any node takes any key anyway.",
@@ -192,7 +190,7 @@ const VARIES: &[&str] = &["nondeterministic_output"];
 const CHANGES: Flags = Flags::ADMIN.and(Flags::NO_ASYNC_LOADING);
 const MODE: Flags = Flags::FAST.and(Flags::LOADING).and(Flags::STALE);
 
-/// Every client knows this text, and takes the server for a standalone one.
+/// Clients recognise this error and treat the server as standalone.
 const DISABLED: &str = "ERR This instance has cluster support disabled";
 
 const fn accepted(name: &'static str, syntax: &'static str) -> Spec {
@@ -217,7 +215,7 @@ const fn swept(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec
         .flags(Flags::STALE)
 }
 
-/// Refuses what is asked in standalone mode.
+/// Returns an error unless the client is in cluster mode.
 fn in_cluster_mode(session: &Session) -> Result<(), CommandError> {
     if session.mode == ClientMode::Cluster {
         Ok(())
@@ -226,12 +224,12 @@ fn in_cluster_mode(session: &Session) -> Result<(), CommandError> {
     }
 }
 
-/// Any node takes any key, and none is a replica: there is nothing to be changed.
+/// Accepts `ASKING`, `READONLY` and `READWRITE` as no-ops, because every node serves every key.
 fn accept(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     in_cluster_mode(session).map(|()| Reply::ok())
 }
 
-/// Membership is stored whenever it changes.
+/// Does nothing, because membership is already saved on every change.
 fn save_config(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     in_cluster_mode(session).map(|()| Reply::ok())
 }
@@ -309,12 +307,12 @@ fn replicas(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     is_known(call, session, host).map(|()| Reply::Array(Vec::new()))
 }
 
-/// There are no failure reports: each node judges its peers by itself.
+/// Always replies 0: each node detects failures independently, without failure reports.
 fn failure_reports(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     is_known(call, session, host).map(|()| Reply::Int(0))
 }
 
-/// The cluster, for a client that is told of its slots with this answer.
+/// Returns the cluster topology, and records that the client has received this slot map.
 fn report_topology(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandError> {
     in_cluster_mode(session)?;
     let cluster = host.cluster();
@@ -322,7 +320,7 @@ fn report_topology(session: &mut Session, host: &dyn Host) -> Result<ClusterFact
     Ok(cluster)
 }
 
-/// A node's host as a client is told it: one that does not know its own is where the client reached it.
+/// Returns the host to report for a node. If the local node has none, uses the address that the client connected to.
 pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a str {
     if node.host.is_empty() && node.myself {
         session.local_host()
@@ -342,7 +340,7 @@ fn slots(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
                 Reply::bulk(host_of(node, session).to_owned()),
                 Reply::Int(node.port.into()),
                 Reply::bulk(node.id.clone()),
-                // Other names of it: there are none.
+                // The node has no additional host names.
                 Reply::Map(Vec::new()),
             ]),
         ]))
@@ -462,7 +460,7 @@ fn info(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::text(lines))
 }
 
-/// A link in each direction to every other node that answers.
+/// Reports one inbound and one outbound link for each reachable peer.
 fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     in_cluster_mode(session)?;
     let ClusterFacts { nodes, .. } = host.cluster();
@@ -495,7 +493,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn the_standalone_mode_has_no_cluster_but_knows_slots() {
+    fn standalone_mode_rejects_cluster_commands_except_keyslot() {
         let mut bench = Bench::new();
         for command in [
             "CLUSTER SLOTS",
@@ -556,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_mode_names_one_node_for_each_slot() {
+    fn cluster_mode_reports_one_node_per_slot() {
         let mut bench = mode();
         let text = bench.run("CLUSTER SLOTS");
         assert!(
@@ -605,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_mode_is_a_redis_cluster_in_small_things() {
+    fn cluster_mode_matches_redis_cluster_in_select_hello_and_info() {
         let mut bench = mode();
         for command in [
             "READONLY",
@@ -630,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn who_manages_a_redis_cluster_is_told_the_own_command() {
+    fn cluster_management_errors_name_the_dynamo_alternative() {
         let mut bench = mode();
         for (command, own) in [
             ("MEET h 1", "--join"),

@@ -1,6 +1,5 @@
-//! What a client in cluster mode is told when nodes answer for no slot any more, if it asked for notices: `SMIGRATED`, as
-//! Redis Enterprise words it. A client that gives up a node because of a `MOVED` fails whatever waits for that node; with a
-//! notice it sends that to where the slots are now.
+//! The `SMIGRATED` notification, in Redis Enterprise's format, sent to cluster clients that opted in when a node loses all its
+//! slots. A client that drops the node after `MOVED` fails its queued commands; after this notification it reroutes them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,8 +9,7 @@ use crate::commands::core::facts::ClusterFacts;
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
-/// The numbered notice of how slots have moved since `before`; `None` if every node that served
-/// slots then still serves some.
+/// Builds the notification of slots moved since `before`. Returns `None` unless a node has lost all its slots.
 pub fn notice(
     before: &ClusterFacts,
     now: &ClusterFacts,
@@ -26,7 +24,7 @@ pub fn notice(
             .collect()
     };
     let (old, new) = (addresses(before), addresses(now));
-    // It takes what stands before the first colon for the host.
+    // node-redis splits addresses at the first colon, so it cannot handle IPv6 hosts.
     if session.is_by("node-redis")
         && now
             .nodes
@@ -82,7 +80,7 @@ mod tests {
     use super::*;
     use crate::commands::core::facts::ClusterNode;
 
-    /// Nodes at ports 1 to 3 that answer for these slots.
+    /// Builds a topology of three nodes on ports 1 to 3, with the given slot ranges.
     fn cluster(slots: &[(u16, u16, usize)]) -> ClusterFacts {
         let node = |port| ClusterNode {
             host: "h".into(),
@@ -97,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_of_who_answers_for_none_any_more_are_named_with_where_they_are() {
+    fn smigrated_lists_new_owners_when_a_node_loses_all_slots() {
         let before = cluster(&[(0, 99, 0), (100, 199, 1), (200, 299, 2), (300, 16383, 1)]);
         let now = cluster(&[(0, 149, 0), (150, 299, 2), (300, 399, 0), (400, 16383, 2)]);
         let Some(Reply::Push(parts)) = notice(&before, &now, &Session::default(), 7) else {
@@ -121,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn who_still_answers_for_something_is_left_to_a_moved() {
+    fn no_smigrated_is_sent_while_every_node_keeps_a_slot() {
         let before = cluster(&[(0, 99, 0), (100, 16383, 1)]);
         for now in [
             before.clone(),

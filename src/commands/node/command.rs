@@ -1,4 +1,4 @@
-//! The rows of `COMMAND`. They run through [`Host::describe_commands`].
+//! Declares the `COMMAND` subcommands, which run through [`Host::describe_commands`].
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
@@ -8,7 +8,6 @@ use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("COUNT", "", |call, _, host| {
         host.describe_commands(CommandQuery::Count, call)
@@ -80,7 +79,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
         .categories(CONNECTION)
 }
 
-/// COMMAND itself.
+/// Runs `COMMAND` without a subcommand.
 pub(super) fn all(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     host.describe_commands(CommandQuery::All, call)
 }
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_can_be_filtered() {
+    fn command_list_filters_by_pattern_module_and_category() {
         let mut bench = Bench::new();
         bench.check(
             "COMMAND LIST FILTERBY PATTERN CLIENT|SET*",
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_or_the_reason_why_not_is_told() {
+    fn command_getkeys_returns_the_keys_or_a_specific_error() {
         let mut bench = Bench::new();
         bench.check("COMMAND GETKEYS memory usage k", "*1\r\n$1\r\nk\r\n");
         bench.check(

@@ -1,4 +1,4 @@
-//! `CONFIG`: settings as the node has them. Names, texts and what a change means are the node's.
+//! `CONFIG`. This file parses the requests; the node validates and applies the settings.
 
 use bytes::Bytes;
 
@@ -11,7 +11,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("GET", "parameter [parameter ...]", get).doc(
         "Returns the settings whose names match.",
@@ -88,7 +87,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn settings_are_read_by_several_patterns() {
+    fn config_get_accepts_several_patterns() {
         let mut bench = Bench::new();
         bench.check(
             "CONFIG GET maxmemory",
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_changed_in_pairs() {
+    fn config_set_requires_pairs_of_known_names_and_values() {
         let mut bench = Bench::new();
         bench.check("CONFIG SET maxmemory 1mb", "+OK\r\n");
         bench.check("CONFIG SET maxmemory 1mb foo", "-ERR syntax error\r\n");
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_is_asked_to_rewrite_and_to_count_anew() {
+    fn config_rewrite_and_resetstat_are_passed_to_the_node() {
         let mut bench = Bench::new();
         bench.check(
             "CONFIG REWRITE",

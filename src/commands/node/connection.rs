@@ -15,7 +15,6 @@ use crate::commands::core::session::{ClientMode, DEFAULT_USER, Protocol, Session
 use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     Spec::new(
         "AUTH",
@@ -92,7 +91,7 @@ pub static TABLE: &[Spec] = &[
     .in_script(InScript::Selects),
 ];
 
-/// Flags of what must run before AUTH, whatever the state of the node.
+/// Flags of the commands that must work before `AUTH` and in any node state.
 const HANDSHAKE: Flags = Flags::NOSCRIPT
     .and(Flags::LOADING)
     .and(Flags::STALE)
@@ -100,7 +99,7 @@ const HANDSHAKE: Flags = Flags::NOSCRIPT
     .and(Flags::NO_AUTH)
     .and(Flags::ALLOW_BUSY);
 
-/// The error of a login that fails, whatever is wrong.
+/// The error for every failed login, regardless of the cause.
 pub const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_SET: &str = "ERR AUTH <password> called without any password configured for the default user. \
                                Are you sure your configuration is correct?";
@@ -126,7 +125,7 @@ fn echo(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     Ok(Reply::Bulk(call.arg(1).clone()))
 }
 
-/// Nothing changes unless all of it can: an unknown option leaves the protocol as it was.
+/// Runs `HELLO`. If any option is invalid, the session stays unchanged.
 fn hello(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let protocol = call
         .args
@@ -187,7 +186,7 @@ impl<'a> Greeting<'a> {
     }
 }
 
-/// What a server says of itself: that it is Redis, since libraries choose their ways by name and version.
+/// Builds the `HELLO` reply. It reports Redis, because client libraries select features by server name and version.
 fn greeting(session: &Session) -> Reply {
     Reply::map([
         ("server", Reply::bulk_static("redis")),
@@ -216,7 +215,7 @@ fn greeting(session: &Session) -> Reply {
     ])
 }
 
-/// A subscribed RESP2 client gets the reply in the shape of a message.
+/// Runs `PING`. A subscribed RESP2 client receives the reply in the format of a Pub/Sub message.
 fn ping(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     match call.args {
         [_] | [_, _] if session.only_listens() => Ok(Reply::Array(vec![
@@ -271,7 +270,7 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), CommandError> {
     }
 }
 
-/// Whether `text` can stand in a line of `CLIENT LIST`: printable ASCII without spaces.
+/// Returns whether `text` is printable ASCII without spaces, as `CLIENT LIST` requires.
 pub(super) fn is_plain(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
@@ -282,7 +281,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn ping_and_echo_answer() {
+    fn ping_and_echo_reply_as_in_redis() {
         let mut bench = Bench::new();
         bench.check("PING", "+PONG\r\n");
         bench.check("ping hello", "$5\r\nhello\r\n");
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn quit_answers_and_closes() {
+    fn quit_replies_ok_and_closes_the_connection() {
         let mut bench = Bench::new();
         bench.check("QUIT", "+OK\r\n");
         assert!(bench.session.closing);
@@ -381,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn select_keeps_to_the_databases_there_are() {
+    fn select_rejects_out_of_range_databases() {
         let mut bench = Bench::new();
         bench.check("SELECT 15", "+OK\r\n");
         bench.check("SELECT 16", "-ERR DB index is out of range\r\n");

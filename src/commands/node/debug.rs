@@ -1,6 +1,6 @@
-//! `DEBUG`: what tests of servers and of client libraries ask for. Only where `enable-debug-command` allows it.
+//! The `DEBUG` subcommands that server and client test suites use. They require `enable-debug-command`.
 //!
-//! Deliberately absent: what looks into Redis' own memory and files (`RELOAD`, `LISTPACK`, `HTSTATS`, `SEGFAULT` and kin).
+//! Subcommands tied to Redis' internals, such as `RELOAD`, `LISTPACK`, `HTSTATS` and `SEGFAULT`, are deliberately unsupported.
 
 use bytes::Bytes;
 
@@ -18,7 +18,6 @@ use crate::model::View;
 use crate::resp::Reply;
 use crate::ring::Token;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("ERROR", "message", Handler::Node(error)).doc(
         "Answers the message as an error.",
@@ -59,8 +58,8 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
         .flags(Flags::NODE_ADMIN)
 }
 
-/// Refuses a command that a setting (`no`, `local` or `yes`) does not allow this client. Test suites look for this sentence
-/// and skip what needs the command.
+/// Checks that the setting `option` (`no`, `local` or `yes`) allows this client to run `command`. Test suites match the error
+/// text to skip tests.
 fn check_allowed(
     command: &str,
     option: &'static str,
@@ -81,7 +80,7 @@ fn check_allowed(
     }
 }
 
-/// What Redis says of a command that a setting keeps from being used.
+/// Returns Redis' error for a command that a setting disables.
 pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
     format!(
         "ERR {command} command not allowed. If the {option} option is set to \"local\", you can run it from a local \
@@ -90,10 +89,10 @@ pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
     .into()
 }
 
-/// Whether this client may use the command, if it is one of these.
+/// Checks that the client may run a `DEBUG` subcommand. Other commands always pass.
 ///
 /// # Errors
-/// Redis' own for one that `enable-debug-command` does not allow.
+/// Returns Redis' error if `enable-debug-command` forbids the command.
 pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     if spec.has(Mark::Debugs) {
         check_allowed("DEBUG", "enable-debug-command", session, host)
@@ -111,7 +110,7 @@ fn error(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     Ok(Reply::Error(text.into()))
 }
 
-/// Nothing has an address here: the key's place on the ring stands for it.
+/// Runs `DEBUG OBJECT`. Values have no memory address, so the key's ring token is reported instead.
 fn describe(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(2);
     if !view.exists(key)? {
@@ -123,7 +122,7 @@ fn describe(call: &Call, view: &mut View) -> Answer {
         Ok(_) => Ok(String::new()),
         Err(error) => Err(error),
     };
-    // Not known where frequencies are counted in its place.
+    // Idle time is not tracked under an LFU policy.
     let idle: u64 = text(object::idletime(call, view))
         .ok()
         .and_then(|idle| idle.parse().ok())
@@ -158,11 +157,11 @@ fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     })
 }
 
-/// Redis' own; not meant to be π.
+/// The value that Redis' `DEBUG PROTOCOL double` returns; not an approximation of π.
 #[allow(clippy::approx_constant, reason = "tests of parsers compare it")]
 const A_DOUBLE: f64 = 3.141;
 
-/// The values are those of Redis, which tests of parsers compare.
+/// Runs `DEBUG PROTOCOL`. The values match Redis, because client parser tests compare them.
 fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     let numbers = || (0..3).map(Reply::Int);
     Ok(match &call.arg(2).to_ascii_lowercase()[..] {
@@ -203,7 +202,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn a_setting_says_who_may_debug() {
+    fn enable_debug_command_controls_access_to_debug() {
         let mut bench = Bench::new();
         for (value, allowed) in [("no", false), ("yes", true), ("local", true)] {
             bench.host.debug = value;
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_described_by_what_is_stored_of_it() {
+    fn debug_object_reports_encoding_and_stored_size() {
         let mut replica = TestReplica::new(1);
         replica.run("SET n 12345");
         replica.run("RPUSH l a b c");
@@ -256,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn parsers_get_what_they_ask_for() {
+    fn debug_protocol_returns_the_requested_reply_type() {
         let mut bench = Bench::new();
         bench.check(
             "DEBUG PROTOCOL map",

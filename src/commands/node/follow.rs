@@ -1,4 +1,4 @@
-//! `REPLCONF`, `SYNC` and `PSYNC`. They note in the session what a follower wants; its connection then sends that.
+//! `REPLCONF`, `SYNC` and `PSYNC`. They record a Redis replica's request in the session; the connection then sends the data.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::commands::core::session::{ReplyMode, Session};
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 
-/// The word by which `REPLCONF export` leaves the version to the node.
+/// The argument of `REPLCONF export` that lets the node choose the RDB version.
 pub const ANY_VERSION: &str = "auto";
 
 pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
@@ -72,7 +72,7 @@ fn shown(word: &[u8]) -> String {
     word.get(..128).unwrap_or(word).escape_ascii().to_string()
 }
 
-/// There is no backlog, so the id and the offset of a `PSYNC` do not matter.
+/// Requests a full sync. There is no replication backlog, so the id and offset of `PSYNC` are ignored.
 pub(in crate::commands) fn sync(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.executes {
         return Err("ERR Command not allowed inside a transaction".into());

@@ -1,4 +1,4 @@
-//! `HOTKEYS`: parses the requests. The server measures its clients' commands.
+//! Parses `HOTKEYS` requests. The `server` module performs the measurement.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,6 @@ use crate::commands::help;
 
 const SLOTS: u16 = 16_384;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("GET", "", get)
         .doc("Returns the keys that took the most time or network traffic.", "8.6.0", "O(K), K the number of keys returned")
@@ -128,7 +127,7 @@ fn slots(rest: &mut Cursor, own: &BTreeSet<u16>) -> Result<BTreeSet<u16>, Comman
     Ok(slots)
 }
 
-/// The slots that this client sends to this node.
+/// Returns the slots that this client routes to this node: all slots in standalone mode.
 fn own_slots(session: &Session, host: &dyn Host) -> BTreeSet<u16> {
     if session.mode != ClientMode::Cluster {
         return (0..SLOTS).collect();

@@ -1,8 +1,7 @@
-//! `INFO`: facts as sections of `name:value`, under the names that libraries, exporters and dashboards read.
+//! `INFO`: formats node statistics as sections of `name:value`, with the names that libraries, exporters and dashboards expect.
 //!
-//! What Redis has and this store has not (forks, a backlog, scripts) is shown as in a Redis that
-//! does not use it, so that a tool that divides or compares finds a number. `maxmemory` is never 0,
-//! since dashboards divide by it.
+//! Fields for Redis features that redynamo lacks (forks, the backlog) have the values of a Redis that does not use them, so tools
+//! still find numbers. `maxmemory` is never 0, because dashboards divide by it.
 
 use std::fmt::{Display, Write};
 
@@ -15,10 +14,10 @@ use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
 
-/// This store's own version.
+/// The redynamo version.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit that it was built from: see `build.rs`.
+/// The commit that the program was built from: see `build.rs`.
 pub const OWN_COMMIT: &str = env!("BUILT_FROM");
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
@@ -34,7 +33,7 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::text(render(&facts, &asked)))
 }
 
-/// A section: what it is called, whether it is shown when nothing particular is asked for, and what it holds.
+/// A section of the `INFO` reply.
 struct Section {
     title: &'static str,
     by_default: bool,
@@ -115,7 +114,7 @@ const SECTIONS: [Section; 14] = [
 ];
 
 impl Section {
-    /// Whether `asked`, in lower case, names it; nothing asked for is `default`.
+    /// Returns whether the lower-case names in `asked` select this section. An empty list means `default`.
     fn is_asked_for(&self, asked: &[String]) -> bool {
         let name = self.title.to_ascii_lowercase();
         (asked.is_empty() && self.by_default)
@@ -140,7 +139,7 @@ const HOTKEYS: Section = Section {
     },
 };
 
-/// The sections that are asked for, by names in lower case, in Redis' order.
+/// Renders the sections named in `asked` (lower case), in Redis' order.
 pub fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
     for section in SECTIONS
@@ -154,7 +153,7 @@ pub fn render(facts: &Facts, asked: &[String]) -> String {
     lines.0
 }
 
-/// The text as it grows.
+/// The output buffer for `INFO`.
 struct Lines(String);
 
 impl Lines {
@@ -172,7 +171,7 @@ impl Lines {
         names.iter().for_each(|name| self.add(name, 0));
     }
 
-    /// A number of bytes, as a number and for people.
+    /// Adds a byte count and its `_human` form.
     fn bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(format_args!("{name}_human"), human(bytes));
@@ -262,7 +261,7 @@ fn memory(facts: &Facts, lines: &mut Lines) {
     lines.add("allocator_resident", memory.resident);
     lines.bytes("total_system_memory", memory.total_system);
     lines.bytes("used_memory_lua", 0);
-    // Interpreters come and go with the threads that run scripts.
+    // Reported as 0, because Lua interpreters live only as long as the threads that run scripts.
     lines.add("used_memory_vm_eval", 0);
     lines.add("used_memory_scripts_eval", memory.script_bytes);
     lines.add("number_of_cached_scripts", memory.scripts);
@@ -311,7 +310,7 @@ fn fragmentation(facts: &Facts, lines: &mut Lines) {
     pair("mem_fragmentation", "bytes", memory.rss, memory.used);
 }
 
-/// The store's write-ahead log stands for the append-only file, its syncs for Redis' saves.
+/// Reports the write-ahead log as Redis' append-only file, and disk syncs as Redis' saves.
 fn persistence(facts: &Facts, lines: &mut Lines) {
     let disk = &facts.persistence;
     let status = if disk.writable { "ok" } else { "err" };
@@ -435,7 +434,7 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     }
 }
 
-/// Replication of Redis' kind: none. Replicas of this store are in its own section.
+/// Reports the attached Redis replicas. Replication between nodes is in the `Redynamo` section.
 fn replication(facts: &Facts, lines: &mut Lines) {
     lines.add("role", "master");
     lines.add("connected_slaves", facts.replication.followers.len());
@@ -539,7 +538,7 @@ fn own(facts: &Facts, lines: &mut Lines) {
         .for_each(|(name, value)| lines.add(name, value));
 }
 
-/// `part` of `whole`; 1 when there is no whole, as in a fresh process.
+/// Returns `part / whole`, or 1 if `whole` is 0.
 pub(super) fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         1.0
@@ -556,7 +555,7 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{:.2}%", ratio_or_zero(part, whole) * 100.0)
 }
 
-/// Bytes for people, as Redis prints them: `512B`, `1.50K`, `23.54G`.
+/// Formats a byte count as Redis does: `512B`, `1.50K`, `23.54G`.
 fn human(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["K", "M", "G", "T", "P"];
     if bytes < 1024 {
@@ -636,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_are_parted_by_an_empty_line_and_lines_end_in_cr_lf() {
+    fn info_separates_sections_with_blank_lines_and_uses_crlf() {
         let text = render(
             &facts(),
             &["cluster".into(), "keyspace".into(), "redynamo".into()],
@@ -650,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn what_libraries_act_on_is_there() {
+    fn info_has_the_fields_that_client_libraries_use() {
         let text = render(&facts(), &["all".into()]);
         for line in [
             "redis_version:8.8.0",
@@ -672,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reply_is_text_for_people() {
+    fn info_reply_is_a_verbatim_string_in_resp3() {
         let mut bench = Bench::new();
         bench.check("INFO nosuch", "$0\r\n\r\n");
         bench.run("HELLO 3");

@@ -1,7 +1,7 @@
-//! `LATENCY`: how long calls took, and what took at least `latency-monitor-threshold`.
+//! `LATENCY`: command latency histograms, and events that took at least `latency-monitor-threshold`.
 //!
-//! Events are `command`, `fast-command` and `commit` (waiting until writes are on their way to the disk). Redis has more:
-//! there everything waits for one thread.
+//! The events are `command`, `fast-command` and `commit` (waiting for the group commit). Redis has more events, because other
+//! work also blocks its single thread.
 
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError};
@@ -12,7 +12,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", doctor)
         .doc("Says in words what took long.", "2.8.13", "O(1)")
@@ -104,7 +103,7 @@ fn named(name: &[u8], host: &dyn Host) -> Option<LatencyEvent> {
 /// Rows and columns of a graph.
 const GRAPH: (u64, usize) = (4, 80);
 
-/// A column for each sample, latest right, as high as its share of the longest.
+/// Draws one column per sample, newest on the right, scaled to the largest sample.
 fn graph(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let event = named(call.arg(2), host).filter(|event| !event.samples.is_empty());
     let event = event.ok_or_else(|| {
@@ -204,7 +203,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn events_are_shown_and_forgotten() {
+    fn latency_events_appear_in_latest_history_graph_and_doctor() {
         let mut bench = Bench::new();
         let event = LatencyEvent {
             name: "command",
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_took_long_there_are_no_events() {
+    fn latency_reports_no_events_without_spikes() {
         let mut bench = Bench::new();
         bench.check("LATENCY LATEST", "*0\r\n");
         bench.check("LATENCY HISTORY command", "*0\r\n");

@@ -1,4 +1,4 @@
-//! `MEMORY`: what keys take on disk, what the node takes in memory.
+//! `MEMORY`: the stored size of keys, and the node's memory usage.
 
 use bytes::{Bytes, BytesMut};
 
@@ -15,7 +15,6 @@ use crate::model::key_reader::PAGE;
 use crate::model::{KeyReader, ReadText, RowKey, View};
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", Handler::Node(doctor))
         .doc("Says in words how memory is used.", "4.0.0", "O(1)")
@@ -52,7 +51,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run).of("MEMORY")
 }
 
-/// The bytes of the key's rows as they are stored: every sibling counts.
+/// Returns the stored size of a key's rows, including all siblings.
 fn usage(call: &Call, view: &mut View) -> Answer {
     let mut options = call.cursor(3);
     while !options.rest().is_empty() {
@@ -128,7 +127,7 @@ fn stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::map(memory_stats(&facts.memory, keys)))
 }
 
-/// What Redis has and this store has not is 0.
+/// Builds the `MEMORY STATS` fields. Those that apply only to Redis are 0.
 fn memory_stats(memory: &MemoryFacts, keys: u64) -> Vec<(&'static str, Reply)> {
     let int = |value: u64| Reply::Int(value.try_into().unwrap_or(i64::MAX));
     let difference =
@@ -210,7 +209,7 @@ mod tests {
     use crate::model::key_reader::RowPage;
     use crate::model::{Fault, RowSource};
 
-    /// One key, `k`.
+    /// A row source that holds only the key `k`.
     struct OneKey(Arc<Cell>);
 
     impl RowSource for OneKey {
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_grows_with_what_is_stored_by_the_byte() {
+    fn memory_usage_grows_by_one_per_stored_byte() {
         let Ok(Reply::Int(small)) = usage_of("MEMORY USAGE k", "x") else {
             panic!("a size")
         };
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_of_nothing_is_nothing_and_options_are_checked() {
+    fn memory_usage_returns_nil_for_a_missing_key_and_validates_options() {
         assert_eq!(usage_of("MEMORY USAGE other", "x"), Ok(Reply::Nil));
         for command in [
             "MEMORY USAGE k foo",

@@ -1,10 +1,10 @@
 //! Publish and subscribe: subscriptions, messages, and queries about subscribers.
 //!
-//! A message goes to the subscribers of every node, whichever node it was published at. What a channel's name hashes to
-//! matters to nobody here: shard channels are a second set of names, as in a Redis without a cluster.
+//! A message reaches the subscribers on every node. Channel names are not hashed to slots: shard channels are only a second
+//! namespace, as in standalone Redis.
 //!
-//! PUBLISH counts the receivers of all nodes, and waits for none. On `cluster-port` it counts those of this node, as in
-//! Redis Cluster.
+//! `PUBLISH` counts the receivers on all nodes, without waiting for delivery. On `cluster-port` it counts only local receivers,
+//! as in Redis Cluster.
 
 use bytes::Bytes;
 
@@ -21,7 +21,6 @@ use crate::commands::help;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::Reply;
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).doc(
         "Subscribes to all channels that patterns fit.",
@@ -139,7 +138,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
 }
 
 impl Listening {
-    /// The reply that the nodes' answers make together.
+    /// Combines the nodes' replies into the client's reply.
     pub fn combine(&self, answers: Vec<Reply>) -> Reply {
         let items = |reply: Reply| match reply {
             Reply::Array(items) => items,
@@ -353,7 +352,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn each_name_is_confirmed_with_how_many_there_are_now() {
+    fn subscription_changes_are_confirmed_with_the_current_count() {
         let mut bench = Bench::new();
         let confirmed = |word: &str, name: &str, count: u32| {
             format!(
@@ -387,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subscriber_of_resp2_may_do_little_else() {
+    fn subscribed_client_is_restricted_in_resp2_but_not_in_resp3() {
         let mut bench = Bench::new();
         bench.run("SUBSCRIBE a");
         let refused = "-ERR Can't execute 'client|id': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
@@ -404,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_answer_is_put_together() {
+    fn pubsub_queries_combine_the_replies_of_all_nodes() {
         let names = |names: &[&'static str]| {
             Reply::array(names.iter().map(|name| Reply::bulk_static(name)))
         };

@@ -1,4 +1,5 @@
-//! `SENTINEL`: every node tells Sentinel clients which node to use. That one is the "master", and the others are its replicas.
+//! `SENTINEL` emulation. Every node directs Sentinel clients to one node, which it reports as the master; the other nodes appear
+//! as replicas.
 
 use bytes::Bytes;
 
@@ -13,7 +14,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("CKQUORUM", "master-name", check_quorum).doc(
         "Says whether this node can have keys written.",
@@ -54,7 +54,8 @@ pub static TABLE: &[Spec] = &[
 const NO_MASTER: &str =
     "LOADING this node reaches too few others to name a master: ask another node";
 
-/// Unlike in Sentinel, these are not for administrators only: applications ask them as the user that they have.
+/// Declares a `SENTINEL` subcommand. Unlike in Redis Sentinel, it needs no admin rights, because applications call it as their
+/// normal user.
 const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("SENTINEL")
@@ -107,7 +108,8 @@ fn master(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 
 fn masters(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let facts = host.sentinel(session);
-    // RedisInsight and StackExchange.Redis send this to every server, and take one that answers for a Sentinel.
+    // RedisInsight and StackExchange.Redis probe every server with `SENTINEL MASTERS`, and treat it as a Sentinel if the command
+    // succeeds.
     if !facts.lists_names {
         return Err(unknown_command(call.args));
     }
@@ -123,7 +125,7 @@ fn describe_master(facts: &SentinelFacts, name: Bytes) -> Answer {
     let more = [
         ("role-reported", "master".into()),
         ("down-after-milliseconds", facts.down_after_ms.to_string()),
-        // Nodes choose the master without an election, so there is nothing to number.
+        // Nodes choose the master without an election, so the epoch is always 0.
         ("config-epoch", "0".into()),
         ("num-slaves", (count - 1).to_string()),
         ("num-other-sentinels", (count - 1).to_string()),
@@ -209,7 +211,7 @@ pub(super) fn role(facts: SentinelFacts) -> Reply {
     ])
 }
 
-/// `INFO` on `sentinel-port`, which tells nothing about the data.
+/// Builds the `INFO` reply for `sentinel-port`, which reveals nothing about the data.
 pub(super) fn info(facts: &SentinelFacts) -> Reply {
     let mut lines = vec![
         "# Server".into(),

@@ -1,6 +1,7 @@
-//! The server family: what this node is, how it does, and what an administrator asks of it.
+//! Server commands: node status and administration.
 //!
-//! A Redis can follow a node. A node follows nobody: nodes are equal, and join by being started with `--join`.
+//! A Redis server can replicate from a node, but a node never becomes a Redis replica. Nodes are equal, and join a cluster with
+//! `--join`.
 
 use bytes::Bytes;
 
@@ -17,7 +18,6 @@ use crate::commands::core::session::{ReplyMode, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Reach, Spec};
 use crate::resp::Reply;
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     container("ACL", "A container for commands about users and what they may do.", "6.0.0", acl::TABLE),
     node("BGREWRITEAOF", "", background_rewrite)
@@ -222,7 +222,7 @@ fn background_rewrite(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     ))
 }
 
-/// As in Redis, success has no reply: clients take any reply for a failure.
+/// Runs `SHUTDOWN`. As in Redis, success sends no reply, because clients treat any reply as a failure.
 fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let options = &call.args[1..];
     let asked = |word: &str| {
@@ -306,7 +306,7 @@ mod tests {
     use crate::commands::testing::Bench;
 
     #[test]
-    fn the_node_says_what_it_is_and_what_time_it_is() {
+    fn server_reports_time_role_last_save_version_and_modules() {
         let mut bench = Bench::new();
         bench.check("TIME", "*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n");
         bench.check("ROLE", "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn saving_is_a_sync_under_redis_names() {
+    fn save_and_bgsave_trigger_a_disk_sync() {
         let mut bench = Bench::new();
         bench.check("SAVE", "+OK\r\n");
         bench.check("BGSAVE", "+Background saving started\r\n");
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shutdown_is_not_answered_and_may_be_taken_back() {
+    fn shutdown_sends_no_reply_and_can_be_aborted() {
         let mut bench = Bench::new();
         bench.check("SHUTDOWN foo", "-ERR syntax error\r\n");
         bench.check("SHUTDOWN ABORT NOW", "-ERR syntax error\r\n");
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_becomes_no_replica() {
+    fn node_refuses_to_become_a_redis_replica() {
         let mut bench = Bench::new();
         bench.check("REPLICAOF no one", "+OK\r\n");
         for command in ["REPLICAOF 10.0.0.1 6379", "SLAVEOF a 1"] {
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_are_refused_in_the_words_that_test_suites_know() {
+    fn module_load_is_refused_with_the_redis_error_text() {
         let mut bench = Bench::new();
         assert!(
             bench

@@ -1,4 +1,4 @@
-//! `SLOWLOG`: commands that took long, as the node kept them.
+//! `SLOWLOG`: this node's log of slow commands.
 
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
@@ -10,7 +10,6 @@ use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
-/// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("GET", "[count]", get)
         .doc(
@@ -36,7 +35,7 @@ pub static TABLE: &[Spec] = &[
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"]),
 ];
 
-/// How many entries are answered unless the client says otherwise.
+/// The default number of entries that `SLOWLOG GET` returns.
 const DEFAULT_COUNT: usize = 10;
 
 const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
@@ -89,7 +88,7 @@ mod tests {
     use crate::commands::testing::{Bench, args};
 
     #[test]
-    fn slow_commands_are_answered_as_redis_lays_them_out() {
+    fn slowlog_replies_have_the_redis_format() {
         let mut bench = Bench::new();
         let slow = SlowEntry {
             id: 4,

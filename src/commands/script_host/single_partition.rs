@@ -1,10 +1,10 @@
-//! Scripts over a draft.
+//! Runs a script atomically, collecting its writes in one draft.
 //!
-//! The regions of the draft are held while the script runs. So it sees its own writes, nobody sees half of it, and what it did
-//! is committed as one. An error in the middle leaves what was written before, as in Redis.
+//! The draft's regions stay locked while the script runs. The script sees its own writes, other clients see no partial state, and
+//! all writes commit together. As in Redis, a script error keeps the earlier writes.
 //!
-//! A script may use any key that the draft covers, declared or not. Another key, or a command that does not run over rows,
-//! aborts it without effect, and the server runs it again command by command.
+//! A script may use any key that the draft covers, declared or not. Any other key, or a command that cannot run on the draft,
+//! aborts the script without effect. The server then reruns it command by command.
 
 use std::sync::Arc;
 
@@ -27,52 +27,51 @@ use super::verify::{Caller, may_call, verify};
 
 /// The rights and callbacks of a running script.
 pub struct Around<'a> {
-    /// Whose rights it has; none for all rights.
+    /// The client whose rights apply; `None` for unrestricted access.
     pub caller: Option<Caller<'a>>,
-    /// Whether its first write is refused if it adds data.
+    /// Whether the node is full, so that the script's first write is rejected if it adds data.
     pub is_full: bool,
     /// Decides when the script must stop.
     pub overseer: Arc<dyn Overseer>,
-    /// Called after each command, also after one that failed or used no rows.
+    /// Called after every command, even one that failed or accessed no rows.
     pub ran: &'a mut dyn FnMut(&Call, &Draft),
-    /// Called after each command that succeeded over rows, while the draft can still tell that command's changes apart.
+    /// Called after each successful data command, while the draft can still identify that command's changes.
     pub note: &'a mut dyn FnMut(&Call, &Draft),
-    /// Told of each message that it publishes; answers how many hear it.
+    /// Publishes a message from the script, and returns the number of receivers.
     pub publish: &'a mut dyn FnMut(News) -> usize,
 }
 
-/// Why a script could not go on here.
+/// Why a script was aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
-    /// It needs what the draft does not reach.
+    /// The script needs a key or command that is unavailable in this draft.
     Elsewhere,
-    /// It needs more memory than is free.
+    /// The script ran out of memory.
     Outgrown,
-    /// A long reply could not be read to its end, with this error.
+    /// Reading a streamed reply failed with this error.
     Unread(Bytes),
     /// Rows could not be read or changed.
     Fault(Fault),
 }
 
-/// What is run.
+/// The script or function to run, with its arguments.
 #[derive(Clone, Copy)]
 pub struct What<'a> {
     /// The script, or the library of a function.
     pub program: &'a Program,
-    /// The function's name, if it is one.
+    /// The function's name; `None` for a script.
     pub function: Option<&'a Bytes>,
-    /// Its keys.
     pub keys: &'a [Bytes],
-    /// Its other arguments.
+    /// The arguments after the keys.
     pub args: &'a [Bytes],
-    /// It may not write.
     pub read_only: bool,
 }
 
-/// Runs a script over a draft.
+/// Runs a script, collecting its writes in `draft`.
 ///
 /// # Errors
-/// [`Obstacle::OtherRegion`], faults, and that it was ended: then nothing of the draft may be kept.
+/// Fails with [`Obstacle::OtherRegion`], on a storage fault, or if the script was stopped. The caller must then discard the
+/// draft.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
     // A script's `SELECT` ends with the script.
     draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
@@ -106,7 +105,7 @@ fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
         &mut host,
     );
     match host.end {
-        // A script that was told to stop may have finished first, or with another reply.
+        // Check for a stop request: the script may have finished before noticing it, or returned a different reply.
         None => match overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),
             None => Ok(reply),
@@ -118,7 +117,7 @@ fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
     }
 }
 
-/// Reads the long parts of a reply, which may fail for want of memory or on damage.
+/// Reads the streamed parts of a reply into memory. Can fail on memory exhaustion or damaged data.
 fn read_whole(reply: Reply) -> Result<Reply, Bytes> {
     match reply {
         Reply::Long(long) => match long.whole() {
@@ -156,7 +155,7 @@ impl SinglePartitionRun<'_, '_, '_> {
         (self.draft.scope().covers_all() || names_its_keys()) && call.keys().all(covers)
     }
 
-    /// What needs no rows, and no more of the node than is known here.
+    /// Runs a command that needs no rows, such as `PUBLISH` or `TIME`. Returns `None` if the command needs the server.
     fn plain(&mut self, call: &Call) -> Option<Reply> {
         match call.spec.in_script {
             InScript::Publishes | InScript::PublishesToShard => {
@@ -170,7 +169,7 @@ impl SinglePartitionRun<'_, '_, '_> {
             InScript::DoesNotWait(reply) => Some(reply()),
             InScript::Echoes if call.args.len() == 1 => Some(Reply::status("PONG")),
             InScript::Echoes => Some(Reply::Bulk(call.arg(1).clone())),
-            // Time stands still while a script runs.
+            // The time is frozen while a script runs.
             InScript::Time => {
                 let now = self.draft.now();
                 Some(Reply::array(
@@ -203,7 +202,7 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
         if self.around.is_full && spec.flags.has(Flags::DENYOOM) {
             return Called::Answered(Reply::error(DATA_FULL));
         }
-        // A script that has begun to write is not stopped halfway.
+        // After the first write, ignore the data limit, so that the script is not stopped halfway.
         self.around.is_full &= !spec.flags.has(Flags::WRITE);
         let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),

@@ -15,14 +15,13 @@ use crate::resp::Reply;
 /// The client that a script runs for.
 #[derive(Clone, Copy)]
 pub struct Caller<'a> {
-    /// Its session.
     pub session: &'a Session,
-    /// Logs a refusal, and answers the error for it.
+    /// Logs an ACL denial and returns its error message.
     pub deny: &'a dyn Fn(&Denial) -> String,
 }
 
 impl Caller<'_> {
-    /// Whether its user may make a call; the error is the reply for the script.
+    /// Checks that the caller may run `call`. The error is the reply to pass to the script.
     pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
         self.session
             .may(call, db)
@@ -30,10 +29,10 @@ impl Caller<'_> {
     }
 }
 
-/// The command that a script calls, if a script may.
+/// Resolves a command and checks that scripts may call it.
 ///
 /// # Errors
-/// Redis' own error for why it may not.
+/// Returns Redis' error if the call is invalid or not allowed in the script.
 pub fn verify(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
     let spec = verify_one(args, read_only)?;
     if let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) {
@@ -80,7 +79,7 @@ pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) ->
     writes.then(|| Reply::error("ERR Can not execute a script with write flag using *_ro command."))
 }
 
-/// Whether it asks for entries that are still to come. Other commands that wait just do not, in a script.
+/// Returns whether an `XREAD` or `XREADGROUP` call has the `BLOCK` option. Other blocking commands return immediately in scripts.
 fn waits(spec: &Spec, args: &[Bytes]) -> bool {
     if !matches!(spec.in_script, InScript::RefusesBlock) {
         return false;
@@ -107,7 +106,7 @@ pub fn unwaited(spec: &Spec) -> Option<Reply> {
     }
 }
 
-/// `redis.acl_check_cmd`; none if there is no command that could be called so.
+/// Implements `redis.acl_check_cmd`. Returns `None` for an unknown command or a wrong argument count.
 pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<bool> {
     let call = Call {
         spec: resolve(args).ok()?,

@@ -11,7 +11,7 @@ use crate::commands::core::spec::{
 };
 use crate::commands::help;
 
-/// `FCALL` and its kin.
+/// Declares `FCALL` or `FCALL_RO`.
 pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
     Spec::new(
         name,

@@ -1,8 +1,7 @@
-//! Scripts, as far as a client has to do with them: how they are called, loaded and ended.
-//! `script_host` runs the commands that they call.
+//! The commands that run, load and kill scripts. `script_host` runs the commands that scripts call.
 //!
-//! A script is a transaction whose commands are not known beforehand. The server finds its text and
-//! where it runs; this table only says what was asked for.
+//! A script is a transaction whose commands are not known in advance. This module only parses requests; the server finds the
+//! source and decides where it runs.
 
 pub mod functions;
 
@@ -18,7 +17,6 @@ use super::help;
 use crate::base::num::parse_i64;
 pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
 
-/// The table.
 pub static TABLE: &[Spec] = &[
     eval("EVAL", "script", "Runs a script.", "2.6.0").access(ANY),
     eval(
@@ -68,7 +66,7 @@ const fn eval(
     summary: &'static str,
     since: &'static str,
 ) -> Spec {
-    // The syntax of each is spelled out: a constant cannot join two texts.
+    // Both syntax strings are written in full, because a `const fn` cannot concatenate strings.
     let syntax = match what.as_bytes() {
         b"sha1" => "sha1 numkeys [key [key ...]] [arg [arg ...]]",
         _ => "script numkeys [key [key ...]] [arg [arg ...]]",
@@ -128,26 +126,26 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
         .flags(Flags::NOSCRIPT)
 }
 
-/// What nodes tell each other about scripts.
+/// A message between nodes about scripts or functions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// Do you keep the script of this SHA-1? Answers its text.
+    /// Requests the source of the script with this SHA-1.
     Find(Bytes),
-    /// Forget those that you keep.
+    /// Empties the receiver's script cache.
     ForgetScripts,
-    /// Functions have changed.
+    /// Functions have changed, and must be reloaded.
     ReadFunctions,
-    /// End what runs too long: a function, or a script.
+    /// Stops a long-running script or function.
     End {
-        /// It is a function.
+        /// True for a function, false for a script.
         function: bool,
     },
 }
 
-/// A script that is not known.
+/// The error for an unknown script.
 pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-/// A script that `SCRIPT SHOW` does not find.
+/// The error of `SCRIPT SHOW` for an unknown script.
 pub const NO_SCRIPT_TO_SHOW: &str = "NOSCRIPT No matching script.";
 
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
@@ -164,7 +162,7 @@ fn called(call: &Call) -> Result<ScriptCall, CommandError> {
     })
 }
 
-/// Where the keys stand: as many as the second argument says.
+/// Validates `numkeys` and returns the positions of the keys.
 fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
     let count = args
         .get(2)
@@ -180,7 +178,7 @@ fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
     Ok(3..end.ok_or("ERR Number of keys can't be greater than number of args")?)
 }
 
-/// A SHA-1 as scripts are known by it; none if it cannot be one.
+/// Converts a SHA-1 to lower case. Returns `None` unless it has 40 characters.
 fn sha_of(given: &Bytes) -> Option<Bytes> {
     (given.len() == 40).then(|| Bytes::from(given.to_ascii_lowercase()))
 }
@@ -241,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_says_which_script_and_which_keys() {
+    fn eval_parses_the_script_and_its_key_positions() {
         let eval = call("EVAL x 2 a b c").unwrap();
         assert_eq!(
             (eval.script, eval.keys, eval.read_only),

@@ -64,7 +64,7 @@ fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
     Ok(Reply::Int(replace(draft, call.arg(1), names)?))
 }
 
-/// Puts a set of these names in place of whatever a key holds; answers how many there are.
+/// Replaces the key's value with a set, given its members' row names. Returns the number of members.
 pub fn replace(
     draft: &mut Draft,
     key: &[u8],
@@ -116,7 +116,7 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// What `operation` makes of the sets at `keys`, at most so many, in the order of rows.
+/// Computes a union, intersection or difference in row order. `most` limits the size of an intersection or difference.
 pub fn combine(
     reader: &mut impl KeyReader,
     keys: &[Bytes],
@@ -140,7 +140,7 @@ pub fn combine(
 
 type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
 
-/// Members of the first set that all others have, or that none has.
+/// Returns the members of the first set that are in all other sets if `wanted` is true, or otherwise in none.
 fn among(
     reader: &mut impl KeyReader,
     sets: &Sets,

@@ -1,8 +1,8 @@
-//! The set family: a row for each member. An addition survives a concurrent removal, which removes
-//! only the versions that it has seen.
+//! Set commands. Each member is a row. An addition survives a concurrent removal, which deletes only the versions that it has
+//! seen.
 //!
-//! Several sets of one partition are read as they are at one moment. Of several partitions each is read at a moment of its
-//! own, then written at one coordinator.
+//! Sets in one partition are read at a single point in time. The fallback across partitions reads each set separately, and then
+//! writes the result at one coordinator.
 
 mod algebra;
 
@@ -25,7 +25,6 @@ use crate::resp::{Reply, ReplyShape};
 
 pub use algebra::{Operation, combine, replace};
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("SADD", "key member [member ...]", sadd)
         .doc(
@@ -195,8 +194,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Set, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-/// Adds a member; says whether it is new. An existing member is written anew, so that a concurrent
-/// removal does not take it away.
+/// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
 pub fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
     draft.put_element(
         key,
@@ -343,7 +341,7 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
     })
 }
 
-/// Members of a set in the order of rows, behind `from`.
+/// Returns one page of members in row order, starting at `from`.
 fn members_from(
     reader: &mut impl KeyReader,
     key: &[u8],

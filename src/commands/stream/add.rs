@@ -1,7 +1,7 @@
 //! XADD and XTRIM.
 //!
-//! `~` allows to leave some entries more than asked for. They go a block at a time, as in Redis, which stores them in such blocks
-//! of `stream-node-max-entries`: so most XADDs that trim need not look for any.
+//! With `~`, trimming may keep extra entries. As in Redis, it removes whole blocks of `stream-node-max-entries`, so most `XADD`
+//! calls need not read any entries.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +17,7 @@ use crate::model::key_reader::PAGE;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
-/// Most entries that a trimming with `~` removes where no limit is named, as in Redis: so many blocks, within bounds.
+/// Returns Redis' default `LIMIT` for trimming with `~`: 100 blocks, up to a million entries.
 fn usual_limit(block: u64) -> u64 {
     match block {
         0 => 10_000,
@@ -25,15 +25,15 @@ fn usual_limit(block: u64) -> u64 {
     }
 }
 
-/// Most bytes of an entry.
+/// Maximum size of a stream entry.
 const MAX_ENTRY_BYTES: usize = 1 << 30;
 
-/// Which entries are to stay.
+/// Which entries a trim keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stay {
-    /// So many, the last ones.
+    /// `MAXLEN`: this many of the newest entries.
     Last(u64),
-    /// Those from this id on.
+    /// `MINID`: the entries from this id on.
     From(Id),
 }
 
@@ -41,25 +41,25 @@ enum Stay {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Trim {
     stay: Stay,
-    /// Most entries to remove.
+    /// Maximum number of entries to remove.
     limit: u64,
-    /// Some may stay that need not.
+    /// Whether trimming is approximate (`~`).
     about: bool,
     policy: ReferencePolicy,
 }
 
-/// The id that an entry is to have.
+/// The id argument of `XADD`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// `*`: now.
+    /// `*`: an id generated from the current time.
     Now,
-    /// `ms-*`: the next of that millisecond.
+    /// `ms-*`: the next sequence number in that millisecond.
     Within(u64),
-    /// This one.
+    /// An explicit id.
     Exactly(Id),
 }
 
-/// Options before the id of an XADD, or of an XTRIM.
+/// The options of `XADD` and `XTRIM`.
 #[derive(Debug, Default)]
 struct Options {
     stay: Option<Stay>,
@@ -67,9 +67,9 @@ struct Options {
     limit: Option<u64>,
     policy: Option<ReferencePolicy>,
     no_stream: bool,
-    /// An idempotent producer, and its name for the message unless that follows from the fields.
+    /// The idempotent producer's id and the message id; `IDMPAUTO` derives the latter from the fields.
     producer: Option<(Bytes, Option<Bytes>)>,
-    /// Of an XADD: the id, and where its fields begin.
+    /// For `XADD`: the id argument and the position of the first field.
     id: Option<(Wanted, usize)>,
 }
 
@@ -135,7 +135,7 @@ impl Options {
         Ok(())
     }
 
-    /// `MAXLEN [= | ~] count` or `MINID [= | ~] id`; answers where its last word stands.
+    /// Parses `MAXLEN [= | ~] count` or `MINID [= | ~] id`. Returns the position of its last argument.
     fn take_bound(
         &mut self,
         call: &Call,
@@ -164,7 +164,7 @@ impl Options {
         Ok(at)
     }
 
-    /// How to trim, if at all, where entries are stored in such blocks.
+    /// Validates the trim options and returns them, if any. `block` is `stream-node-max-entries`.
     fn trim(&self, block: u64) -> Result<Option<Trim>, CommandError> {
         let limit = match (self.limit, self.stay) {
             (Some(1..), None) => {
@@ -202,7 +202,7 @@ impl Wanted {
         })
     }
 
-    /// The id that follows `last`; none if there is none such.
+    /// Resolves the requested id. Returns `None` unless the result is greater than `last`.
     fn after(self, last: Id, now: u64) -> Option<Id> {
         let id = match self {
             Wanted::Now if now > last.ms() => Id::new(now, 0),
@@ -282,7 +282,7 @@ pub(super) fn xtrim(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(removed))
 }
 
-/// Removes entries from the front; answers how many.
+/// Removes the oldest entries and returns their number.
 fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fault> {
     let surplus = match trim.stay {
         Stay::Last(count) => stream.len.saturating_sub(count),
@@ -294,7 +294,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         stream.len,
         draft.stream_settings().block,
     );
-    // The last block need not be full to go.
+    // Approximate trimming removes whole blocks, but may also remove a partial last block.
     let allowed = |most: u64| {
         if trim.about && most < len {
             whole_blocks(before, most, block)
@@ -342,7 +342,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     Ok(going.len() as i64)
 }
 
-/// Removes up to `most` entries as the policy allows. Each is looked at anyway, so `~` leaves none over, as in Redis.
+/// Removes up to `most` entries as the reference policy allows. Each entry is examined anyway, so `~` trims exactly, as in Redis.
 fn trim_singly(
     draft: &mut Draft,
     stream: &mut Opened,
@@ -382,10 +382,10 @@ fn trim_singly(
     Ok(super::signed(removed))
 }
 
-/// How many of `most` entries fill blocks to their end; `before` were added before the first that is there.
+/// Rounds a trim of `most` entries down to a block boundary. `before` is the number of entries already removed.
 fn whole_blocks(before: u64, most: u64, block: u64) -> u64 {
     let end = before.saturating_add(most);
-    // Blocks without a number of entries are never full.
+    // A block size of 0 means unlimited, so no block is ever complete.
     (end - end.checked_rem(block).unwrap_or(end)).saturating_sub(before)
 }
 
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_go_as_a_whole() {
+    fn approximate_trim_removes_only_whole_blocks() {
         for (before, most, block, whole) in [
             (0, 99, 100, 0),
             (0, 100, 100, 100),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_follows_the_last_one_or_is_refused() {
+    fn new_entry_id_must_exceed_the_last_id() {
         let (id, last) = (Id::new, Id::new(5, 3));
         for (wanted, now, expected) in [
             (Wanted::Now, 9, Some(id(9, 0))),

@@ -1,4 +1,4 @@
-//! The commands that tell a Redis replica how a stream has changed.
+//! Translates a stream's changes into commands for a Redis replica.
 
 use bytes::Bytes;
 
@@ -44,7 +44,8 @@ pub(in crate::commands) fn stream_changes(
         },
         view.now(),
     )?;
-    // Redis refuses counters that go back or contradict the entries. Repairs bring rows one by one, so they may.
+    // Redis rejects stream counters that decrease or contradict the entries. Both can happen while a repair delivers rows one by
+    // one.
     let goes_on =
         before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
     if !goes_on || after.added < stream.len || had_parted.or(has_parted).is_some() {
@@ -88,7 +89,7 @@ impl Patcher<'_, '_> {
             None if id <= self.stream.log.deleted => {
                 self.out.command(&[b"XDEL", self.key, text.as_bytes()])
             }
-            // It was trimmed, which unlike XDEL leaves the highest deleted id alone.
+            // The entry was trimmed. Unlike `XDEL`, trimming leaves `max-deleted-entry-id` unchanged.
             None => match id
                 .next()
                 .filter(|_| self.stream.len == 0 || id < self.stream.log.first)
@@ -126,7 +127,7 @@ impl Patcher<'_, '_> {
             SideRow::Group(name) => self.group(&name, was_there)?,
             SideRow::Consumer { group, name } => self.consumer(&group, &name, was_there)?,
             SideRow::Pending { group, id } => return self.pending(&group, id, was_there),
-            // The replica may be older than Redis 8.6.
+            // Skip idempotent producer state, because the replica may be older than Redis 8.6.
             SideRow::Window | SideRow::Totals | SideRow::Queue | SideRow::Message { .. } => {}
         }
         Ok(Patch::Written)
@@ -174,7 +175,7 @@ impl Patcher<'_, '_> {
         };
         let text = id.to_string();
         match self.stream.pending(self.view, &group, id)? {
-            // No command makes an entry pending that the stream no longer has.
+            // No Redis command can make a deleted entry pending.
             Some(_) if self.stream.entry(self.view, id)?.is_none() => return Ok(Patch::Impossible),
             Some(pending) => {
                 let [time, count] = [pending.delivered, pending.times]

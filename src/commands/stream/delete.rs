@@ -1,4 +1,4 @@
-//! XDEL, XDELEX and XACKDEL, and what a deletion does about the consumer groups that still refer to an entry.
+//! `XDEL`, `XDELEX` and `XACKDEL`, including the handling of entries that consumer groups still reference.
 
 use bytes::Bytes;
 
@@ -12,20 +12,20 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
-/// The replies for one id.
+/// The per-id result codes of `XDELEX` and `XACKDEL`.
 const NOT_FOUND: Reply = Reply::Int(-1);
 const DELETED: Reply = Reply::Int(1);
 const STILL_REFERENCED: Reply = Reply::Int(2);
 
-/// What to do about groups that have not acknowledged an entry.
+/// How deletion treats an entry that a consumer group has not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum ReferencePolicy {
-    /// The entry goes, and its id stays pending.
+    /// Deletes the entry, but keeps its id in pending lists.
     #[default]
     KeepRef,
-    /// The entry goes, and is no longer pending.
+    /// Deletes the entry and removes its id from pending lists.
     DelRef,
-    /// The entry stays.
+    /// Keeps the entry until all groups have acknowledged it.
     Acked,
 }
 
@@ -42,7 +42,7 @@ impl ReferencePolicy {
     }
 }
 
-/// A policy, with the groups that it applies to.
+/// A deletion policy and the consumer groups that it must check.
 pub(super) struct References {
     policy: ReferencePolicy,
     groups: Vec<ConsumerGroup>,
@@ -61,7 +61,7 @@ impl References {
         Ok(References { policy, groups })
     }
 
-    /// No entry after this id may be deleted.
+    /// Returns the highest id that the policy allows to be deleted.
     pub(super) fn horizon(&self) -> Id {
         let delivered = self.groups.iter().map(|group| group.last).min();
         delivered
@@ -89,7 +89,7 @@ impl References {
 }
 
 pub(super) fn xdel(call: &Call, draft: &mut Draft) -> Answer {
-    // A stream's kind is checked before the ids are read.
+    // The key's type is checked before the ids are parsed.
     let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
         return Ok(Reply::Int(0));
     };
@@ -141,7 +141,8 @@ fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandErr
     Ok((policy.unwrap_or_default(), ids.ok_or(SYNTAX)?))
 }
 
-/// Deletes entries, and replies for each. With a group, only those that are pending there, after it has acknowledged them.
+/// Deletes entries and returns a result code per id. With `acknowledging`, deletes only entries pending in that group, after
+/// acknowledging them.
 fn delete(
     draft: &mut Draft,
     stream: &mut Opened,

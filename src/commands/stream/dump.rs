@@ -1,4 +1,4 @@
-//! A stream's rows as an RDB value, and back.
+//! Converts between a stream's rows and its RDB value.
 
 use bytes::Bytes;
 
@@ -17,19 +17,19 @@ use crate::rdb::write::{
 };
 use crate::rdb::{Item, StreamId};
 
-/// Takes the rows of a stream in their stored order: entries, log, groups, consumers, pending entries, producers.
+/// Encodes a stream from its rows in storage order: entries, metadata, groups, consumers, pending entries, producers.
 pub struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
     /// The id at which concurrent writers of the stream diverged. Groups resume there, so that they
     /// miss no entry.
     parted: Option<Id>,
-    /// Released entries with their groups, to be sorted by when they were written.
+    /// Entries released by `XNACK`, with their groups. They are sorted into write order at the end.
     released: Vec<(WriteOrder, Bytes, Delivery)>,
 }
 
 impl StreamEncoder {
-    /// An encoder for no newer version than `newest`.
+    /// Creates an encoder that uses at most RDB version `newest`.
     pub fn new(newest: RdbVersion) -> StreamEncoder {
         StreamEncoder {
             writer: StreamWriter::new(newest),
@@ -39,7 +39,7 @@ impl StreamEncoder {
         }
     }
 
-    /// Takes the next row. Concurrent changes can leave rows of a group that is gone; those are passed over.
+    /// Adds the next row. Skips rows of deleted groups, which concurrent changes can leave behind.
     pub fn add(&mut self, tag: Tag, row: &Element, now: u64) -> Result<(), Fault> {
         if tag != Tag::STREAM_SIDE {
             let fields: Vec<Bytes> = field_texts(&row.text(now)).collect();
@@ -129,7 +129,6 @@ impl StreamEncoder {
         Ok(())
     }
 
-    /// The value.
     pub fn finish(mut self) -> EncodedValue {
         self.released.sort_by_key(|(order, ..)| *order);
         for (_, group, delivery) in self.released {
@@ -144,7 +143,7 @@ impl StreamEncoder {
     }
 }
 
-/// Whether a key is a stream of which only the encoding of Redis 8.8 holds everything.
+/// Returns whether the key is a stream that only Redis 8.8's encoding can represent in full.
 pub fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> {
     if view.kind(key)? != Some(Kind::Stream) {
         return Ok(false);
@@ -161,7 +160,7 @@ pub fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> {
     Ok(producers.window != IdempotencyWindow::default() || producers.totals != Totals::default())
 }
 
-/// [`Log::join`] of the versions of a row.
+/// Decodes the versions of a stream's metadata row and merges them with [`Log::join`].
 pub(super) fn log_of(row: &Element, now: u64) -> Result<(Log, Option<Id>), Fault> {
     let sides: Vec<Log> = sides_of(row, now, Log::read)?
         .into_iter()
@@ -176,7 +175,7 @@ impl From<StreamId> for Id {
     }
 }
 
-/// Writes a stream under a key that is absent. For a payload that `lacks_counters`, what groups have read is estimated.
+/// Restores a stream to a key that does not exist. With `lacks_counters`, each group's `entries-read` is estimated.
 pub fn restore_stream(
     draft: &mut Draft,
     key: &[u8],
@@ -261,7 +260,7 @@ pub fn restore_stream(
     Ok(())
 }
 
-/// Refuses a count that no reply could state.
+/// Rejects a count that does not fit a RESP integer.
 fn counter(count: u64) -> Result<u64, CommandError> {
     if i64::try_from(count).is_ok() {
         Ok(count)

@@ -1,9 +1,7 @@
-//! What a consumer group is made of, and how its rows are named: the group, its consumers, and a row for each entry that was
-//! delivered and not acknowledged.
+//! The storage format of consumer groups: one row per group, per consumer and per pending entry.
 //!
-//! Concurrent deliveries leave two versions of a group, and each side has delivered only the
-//! entries that it knew. So the merged group resumes at the earlier position, and skips the entries
-//! that each side both added and delivered.
+//! Concurrent deliveries leave two versions of a group, and each replica has delivered only the entries that it knew. The merged
+//! group therefore resumes at the earlier position, and skips entries that the same replica both added and delivered.
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -26,10 +24,10 @@ pub const QUEUE_ROW: u8 = 6;
 pub const PLACE_ROW: u8 = 7;
 pub const MESSAGE_ROW: u8 = 8;
 
-/// The name of the log's row.
+/// The name of the stream's metadata row.
 pub const LOG: &[u8] = &[LOG_ROW];
 
-/// What a row beside the entries is about.
+/// The parsed name of a stream row that is not an entry.
 pub enum SideRow {
     Log,
     Group(Bytes),
@@ -43,7 +41,7 @@ pub enum SideRow {
     },
     Window,
     Totals,
-    /// The queue of a producer, or a place in it.
+    /// An idempotent producer's queue, or one of its slots.
     Queue,
     Message {
         producer: Bytes,
@@ -52,7 +50,6 @@ pub enum SideRow {
 }
 
 impl SideRow {
-    /// Takes a row's name apart.
     pub fn parse(name: &Bytes) -> Result<SideRow, Fault> {
         SideRow::read(&mut Reader::new(name.clone()))
             .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
@@ -89,17 +86,17 @@ pub fn group_row(group: &[u8]) -> Vec<u8> {
     [&[GROUP_ROW], group].concat()
 }
 
-/// How the names of a group's consumers begin.
+/// Returns the row name prefix of a group's consumers.
 pub fn consumer_rows(group: &[u8]) -> Vec<u8> {
     rows_of(CONSUMER_ROW, group)
 }
 
-/// Whether a row beside the entries is a consumer's.
+/// Returns whether `name` is the row name of a consumer.
 pub fn is_consumer(name: &[u8]) -> bool {
     name.first() == Some(&CONSUMER_ROW)
 }
 
-/// How the names of a group's pending entries begin.
+/// Returns the row name prefix of a group's pending entries.
 pub fn pending_rows(group: &[u8]) -> Vec<u8> {
     rows_of(PENDING_ROW, group)
 }
@@ -109,7 +106,7 @@ pub fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
     [&pending_rows(group)[..], &id.name()].concat()
 }
 
-/// How the names of index rows begin that stand for what a consumer has.
+/// Returns the index row prefix of a consumer's pending entries.
 pub fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(group.len() + consumer.len() + 4 + ID_BYTES);
     put_name(&mut name, group);
@@ -117,7 +114,7 @@ pub fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     name
 }
 
-/// How the names of one kind of rows of a group or a producer begin.
+/// Returns the name prefix for rows of type `first` that belong to the group or producer `owner`.
 pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
     let mut name = vec![first];
     put_name(&mut name, owner);
@@ -127,17 +124,15 @@ pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
 /// After this many deliveries, a group's `pending_from` is recomputed.
 const RECHECK_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
-/// A consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConsumerGroup {
-    /// Its name, which its row has.
+    /// Stored in the row's name, not in its value.
     pub name: Bytes,
     /// The last id that was delivered.
     pub last: Id,
-    /// How many entries had been added until that one; none if it is not known.
+    /// Redis' `entries-read`: the number of entries added up to `last`, if known.
     pub read: Option<i64>,
-    /// Entries after `last` that were delivered already: for each writer, all of its entries up to
-    /// an id.
+    /// Entries after `last` that were already delivered: for each writer, all its entries up to the given id.
     pub passed: SmallVec<[(ActorId, Id); 0]>,
     /// No entry before this id is pending, so scans can skip the acknowledged ones.
     pub pending_from: Id,
@@ -146,7 +141,7 @@ pub struct ConsumerGroup {
 }
 
 impl ConsumerGroup {
-    /// What versions of several writers come to, if one side may have entries behind `parted` that another did not know of.
+    /// Merges concurrent versions of a group. `parted` is the id after which the replicas' entries may have diverged.
     pub fn join(sides: &[(ActorId, ConsumerGroup)], parted: Option<Id>) -> ConsumerGroup {
         let earliest = sides
             .iter()
@@ -196,12 +191,12 @@ impl ConsumerGroup {
                 .any(|(actor, until)| *actor == writer && id <= *until)
     }
 
-    /// An entry was delivered, or passed over: the next behind `last`. `len` is that of the stream.
+    /// Advances the group to `id`, the next entry after `last`. `len` is the stream's length.
     pub fn advance(&mut self, id: Id, log: &Log, len: u64) {
-        // Redis 7.2 overlooks a deleted entry just before this one, and then counts too few.
+        // Redis 7.2 ignores a deletion just before this entry, and therefore undercounts.
         let from = if version::is_7_2() { id } else { self.last };
         self.read = match self.read {
-            // Before the first entry that is there it may have been told anything.
+            // While the group is positioned before the first entry, its counter may be any value set by a client.
             Some(read) if self.last >= log.first && !log.has_gap_behind(from, len) => {
                 Some(read.saturating_add(1))
             }
@@ -213,12 +208,12 @@ impl ConsumerGroup {
         self.passed.retain(|(_, until)| *until > id);
     }
 
-    /// How many entries are still to be delivered; none if that is not known.
+    /// Returns the number of undelivered entries, if known.
     pub fn lag(&self, log: &Log, len: u64) -> Option<i64> {
         let added = i64::try_from(log.added).unwrap_or(i64::MAX);
         match self.read {
             _ if added == 0 || len == 0 => Some(0),
-            // Nothing that is there was delivered, and nothing is missing from it.
+            // No existing entry was delivered and the stream has no gaps, so the lag is its length.
             _ if self.last < log.first && log.deleted < log.first => i64::try_from(len).ok(),
             Some(read) if !log.has_gap_behind(self.last, len) => Some(added.saturating_sub(read)),
             _ => log
@@ -227,7 +222,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// This entry is pending now.
+    /// Lowers `pending_from` to include a newly pending entry.
     pub fn hold(&mut self, id: Id) {
         self.pending_from = id.min(self.pending_from);
     }
@@ -238,7 +233,7 @@ impl ConsumerGroup {
         self.since >= RECHECK_AFTER
     }
 
-    /// The content of its row.
+    /// Encodes the group's row value.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         [self.last, self.pending_from]
@@ -276,12 +271,11 @@ impl ConsumerGroup {
     }
 }
 
-/// A consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Consumer {
-    /// When it last asked for something, in milliseconds since the epoch.
+    /// The time of the last attempted read or claim, in milliseconds since the epoch.
     pub seen: u64,
-    /// When it last got something.
+    /// The time of the last successful read or claim.
     pub active: Option<u64>,
 }
 
@@ -294,7 +288,7 @@ impl Consumer {
         }
     }
 
-    /// The content of its row.
+    /// Encodes the consumer's row value.
     pub fn to_bytes(self) -> Vec<u8> {
         let mut out = Vec::new();
         put_varint(&mut out, self.seen);
@@ -314,25 +308,25 @@ impl Consumer {
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// The consumer that holds it; none after `XNACK`.
+    /// The owning consumer; `None` after `XNACK`.
     pub consumer: Option<Bytes>,
-    /// When it was last delivered, in milliseconds since the epoch.
+    /// The last delivery time, in milliseconds since the epoch.
     pub delivered: u64,
-    /// How often.
+    /// The delivery count.
     pub times: u64,
 }
 
 impl PendingEntry {
-    /// The most deliveries that are counted.
+    /// The maximum delivery count.
     pub const MOST_TIMES: u64 = i64::MAX as u64;
 
-    /// The count of deliveries after one more.
+    /// Increments a delivery count, saturating at the maximum.
     pub fn once_more(times: u64) -> u64 {
         times.saturating_add(1).min(Self::MOST_TIMES)
     }
 
-    /// The content of its row. It begins with the consumer, by whom an index row is named. A released entry has the empty name
-    /// there, and one more byte at the end, which 0.2.0 ignores.
+    /// Encodes the row value. It starts with the consumer's name, from which the index row is derived. A released entry has an
+    /// empty name and an extra trailing byte, which 0.2.0 ignores.
     pub fn to_bytes(&self) -> Vec<u8> {
         let consumer = self.consumer.as_deref().unwrap_or_default();
         let mut out = Vec::with_capacity(consumer.len() + 12);
@@ -356,7 +350,7 @@ impl PendingEntry {
     }
 }
 
-/// 0 for none, else the number plus one.
+/// Encodes `None` as 0 and `Some(n)` as `n + 1`.
 fn put_optional(out: &mut Vec<u8>, number: Option<u64>) {
     put_varint(out, number.map_or(0, |number| number.saturating_add(1)));
 }
@@ -394,7 +388,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_survive_their_encoding(group in any_group(), seen: u64, active in proptest::option::of(0u64..99), name: Vec<u8>) {
+        fn group_consumer_and_pending_encodings_round_trip(group in any_group(), seen: u64, active in proptest::option::of(0u64..99), name: Vec<u8>) {
             prop_assert_eq!(ConsumerGroup::read(&mut Reader::new(group.to_bytes().into())), Ok(group));
             let consumer = Consumer { seen, active };
             prop_assert_eq!(Consumer::read(&mut Reader::new(consumer.to_bytes().into())), Ok(consumer));
@@ -402,9 +396,9 @@ mod tests {
             prop_assert_eq!(PendingEntry::read(&mut Reader::new(pending.to_bytes().into())), Ok(pending));
         }
 
-        /// What some side delivered of its own entries is passed over; what no side can have delivered is not.
+        /// The merged group skips entries that their writer delivered, but never an entry that no replica could have delivered.
         #[test]
-        fn joined_sides_have_passed_what_each_had_of_its_own_and_nothing_unseen(
+        fn merged_group_skips_only_entries_known_to_be_delivered(
             lasts in proptest::collection::vec(1u64..50, 1..4),
             parted in proptest::option::of(0u64..50),
             at in 1u64..60,
@@ -422,7 +416,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_rows_or_errors(raw: Vec<u8>) {
+        fn decoding_arbitrary_group_rows_does_not_panic(raw: Vec<u8>) {
             let _ = ConsumerGroup::read(&mut Reader::new(raw.clone().into()));
             let _ = Consumer::read(&mut Reader::new(raw.clone().into()));
             let _ = PendingEntry::read(&mut Reader::new(raw.into()));

@@ -13,7 +13,7 @@ use crate::resp::Reply;
 const NO_STREAM: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the \
                          MKSTREAM option to create an empty stream automatically.";
 
-/// What follows the id in CREATE and SETID.
+/// The options of `XGROUP CREATE` and `XGROUP SETID`.
 #[derive(Debug, Default)]
 struct Options {
     make: bool,
@@ -40,7 +40,7 @@ impl Options {
         Ok(options)
     }
 
-    /// How many entries a group was given by now: no more than there ever were.
+    /// Returns `ENTRIESREAD`, capped at the number of entries ever added.
     fn read_of(&self, log: &Log) -> Option<i64> {
         self.read
             .and_then(|read| i64::try_from(read.min(log.added)).ok())
@@ -135,7 +135,7 @@ pub(super) fn delete_consumer(call: &Call, draft: &mut Draft) -> Answer {
     )))
 }
 
-/// A stream and its group, both of which must be there.
+/// Opens a stream and its consumer group, failing if either is missing.
 fn existing<'k>(
     call: &Call<'k>,
     draft: &mut Draft,
@@ -153,9 +153,9 @@ mod tests {
     use crate::commands::harness::TestReplica;
     use crate::resp::Reply;
 
-    /// Redis 8 answers so. Redis 7 believes whatever number it is told, and then has a lag below zero.
+    /// Redis 8 caps `ENTRIESREAD`. Redis 7 accepts any value, and then reports a negative lag.
     #[test]
-    fn a_group_was_given_no_more_entries_than_there_ever_were_whatever_it_is_told() {
+    fn entriesread_is_capped_at_the_number_of_entries_added() {
         let mut replica = TestReplica::new(1);
         replica.run("XADD s 1-0 f v");
         let mut told = |line: &str| {

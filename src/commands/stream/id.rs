@@ -1,4 +1,4 @@
-//! Ids of entries: a time in milliseconds and a number within it. As bytes they sort as they are.
+//! Stream entry ids: a millisecond timestamp and a sequence number. Their byte encoding preserves order.
 
 use std::fmt;
 
@@ -9,10 +9,10 @@ use crate::base::num::parse_u64;
 use crate::commands::CommandError;
 use crate::resp::Reply;
 
-/// Bytes of an id as a name.
+/// The length of an id in a row name.
 pub const ID_BYTES: usize = 16;
 
-/// An entry's id: the milliseconds are the upper half.
+/// A stream entry id, with the timestamp in the upper 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Id(u128);
 
@@ -27,46 +27,42 @@ impl From<Id> for u128 {
 impl Id {
     /// `0-0`, which no entry has.
     pub const MIN: Id = Id(0);
-    /// The last there is.
     pub const MAX: Id = Id(u128::MAX);
 
-    /// The id of a time and a number within it.
+    /// Creates an id from a timestamp and a sequence number.
     pub fn new(ms: u64, number: u64) -> Id {
         Id(u128::from(ms) << 64 | u128::from(number))
     }
 
-    /// Its milliseconds.
     pub fn ms(self) -> u64 {
         (self.0 >> 64) as u64
     }
 
-    /// Its number within them.
+    /// Returns the sequence number.
     pub fn number(self) -> u64 {
         self.0 as u64
     }
 
-    /// The one behind it.
     pub fn next(self) -> Option<Id> {
         self.0.checked_add(1).map(Id)
     }
 
-    /// The one before it.
     pub fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
 
-    /// What rows are named by.
+    /// Returns the order-preserving encoding used in row names.
     pub fn name(self) -> [u8; ID_BYTES] {
         self.0.to_be_bytes()
     }
 
-    /// The id that ends a row's name.
+    /// Decodes the id at the end of a row name.
     pub fn of_name(name: &[u8]) -> Id {
         name.last_chunk()
             .map_or(Id::MIN, |raw| Id(u128::from_be_bytes(*raw)))
     }
 
-    /// An id as clients write it: `ms-number`, or `ms` alone with `missing` for its number.
+    /// Parses `ms-seq`, or `ms` with `missing` as the sequence number.
     pub fn parse(text: &[u8], missing: u64) -> Result<Id, CommandError> {
         let at = text.iter().position(|&byte| byte == b'-');
         let (ms, number) = at.map_or((text, None), |at| (&text[..at], text.get(at + 1..)));
@@ -86,7 +82,7 @@ impl Id {
         }
     }
 
-    /// Where a range begins: at an id, or behind it after a `(`.
+    /// Parses the start of a range; a `(` prefix makes it exclusive.
     pub fn parse_from(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
             Some(id) => Id::parse(id, 0)?
@@ -96,7 +92,7 @@ impl Id {
         }
     }
 
-    /// Where a range ends: with an id, or before it after a `(`.
+    /// Parses the end of a range; a `(` prefix makes it exclusive.
     pub fn parse_until(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
             Some(id) => Id::parse(id, u64::MAX)?
@@ -106,12 +102,11 @@ impl Id {
         }
     }
 
-    /// As clients are told it.
     pub fn reply(self) -> Reply {
         Reply::bulk(self.to_string())
     }
 
-    /// Appends it.
+    /// Appends the id as two varints.
     pub fn put(self, out: &mut impl BufMut) {
         put_varint(out, self.ms());
         put_varint(out, self.number());
@@ -123,7 +118,7 @@ impl Id {
     }
 }
 
-/// One of an id's two numbers. As C reads them: behind blanks, and with a plus sign.
+/// Parses one of an id's two numbers. Like C, accepts leading whitespace and a plus sign.
 fn half(text: &[u8]) -> Option<u64> {
     let digits = text.trim_ascii_start();
     parse_u64(digits.strip_prefix(b"+").unwrap_or(digits))
@@ -143,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_sort_as_their_names_and_are_read_as_they_are_written(a: [u64; 2], b: [u64; 2]) {
+        fn stream_id_encodings_round_trip_and_row_names_preserve_order(a: [u64; 2], b: [u64; 2]) {
             let [one, other] = [a, b].map(|[ms, number]| Id::new(ms, number));
             prop_assert_eq!(one.cmp(&other), a.cmp(&b));
             prop_assert_eq!(one.name().cmp(&other.name()), a.cmp(&b));
@@ -156,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_read_as_redis_reads_them() {
+    fn stream_id_ranges_are_parsed_as_in_redis() {
         let id = Id::new;
         assert_eq!(
             (Id::parse_from(b"5"), Id::parse_until(b"5")),

@@ -11,10 +11,10 @@ use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
 use crate::model::{Fault, View};
 use crate::resp::Reply;
 
-/// How many entries Redis keeps in one block: what `radix-tree-keys` counts.
+/// Redis' default number of entries per radix tree node, used to estimate `radix-tree-keys`.
 const BLOCK: u64 = 100;
 
-/// How many of everything FULL shows where no COUNT is given.
+/// The default `COUNT` of `XINFO STREAM FULL`.
 const SHOWN: u64 = 10;
 
 fn existing<'k>(call: &Call<'k>, view: &mut View) -> Result<Opened<'k>, CommandError> {
@@ -98,7 +98,7 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::map(itself(view, &stream)?.into_iter().chain(more)))
 }
 
-/// What both forms begin with.
+/// Returns the fields common to `XINFO STREAM` with and without `FULL`.
 fn itself(view: &mut View, stream: &Opened) -> Result<Vec<(&'static str, Reply)>, Fault> {
     let (log, blocks) = (&stream.log, stream.len.div_ceil(BLOCK));
     let mut fields = vec![
@@ -175,7 +175,7 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
     Ok(Reply::map(fields))
 }
 
-/// Up to `count` pending entries of a group, or of one of its consumers, which then is not named.
+/// Lists up to `count` pending entries of a group. With `consumer`, lists only that consumer's entries and omits its name.
 fn pending_of(
     view: &mut View,
     stream: &Opened,

@@ -1,11 +1,11 @@
 //! A stream's metadata, called its log: the last id, and how many entries were added. It is one
 //! row, rewritten with each entry.
 //!
-//! Concurrent writers therefore leave two versions of the row. These show the id after which either
-//! side may have entries that the other did not know. Groups read again from that id.
+//! Concurrent writers leave two versions of the metadata row. These identify the id after which their entries may have diverged.
+//! Consumer groups resume reading from that id.
 //!
-//! The next write moves the groups back to that id, and notes how far each side had delivered, so a group misses
-//! nothing and repeats little. The row also names the first entry, so that reads do not start among trimmed rows.
+//! The next write rewinds the groups to the point of divergence and records how far each replica had delivered, so a group misses
+//! no entry and repeats few. The row also stores the first entry's id, so that reads skip trimmed rows.
 
 use smallvec::SmallVec;
 
@@ -13,39 +13,36 @@ use super::id::Id;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 
-/// How many writers are remembered. Sides whose writer changed more often count as having no common
-/// history.
+/// The length of the writer history. Versions that diverged more writer changes ago are treated as having no common history.
 const WRITERS: usize = 4;
 
-/// A stream's log.
+/// A stream's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Log {
-    /// The last id that was given or set.
+    /// The last id that was generated, or set by `XSETID`.
     pub last: Id,
-    /// The first entry; none lies before it. `0-0` if there is none, or where two sides met of which one had none.
+    /// The first entry's id. It is `0-0` if the stream is empty or was merged with an empty version.
     pub first: Id,
     /// The highest id that XDEL removed.
     pub deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
-    /// The actors that have written it, the latest last.
+    /// The most recent writers, oldest first.
     pub writers: SmallVec<[Writer; 1]>,
 }
 
-/// An actor that wrote a log from some moment on.
+/// Records when an actor became the stream's writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Writer {
-    /// The actor.
     pub actor: ActorId,
-    /// The last id at that moment.
+    /// The stream's last id when the actor took over.
     pub since: Id,
-    /// How many had been added by then.
+    /// The number of entries added before the actor took over.
     pub added: u64,
 }
 
 impl Log {
-    /// Merges concurrent versions. Also returns the id after which one side may have entries that
-    /// another did not know.
+    /// Merges concurrent versions. Also returns the id after which their entries may have diverged.
     pub fn join(sides: &[Log]) -> (Log, Option<Id>) {
         let (first, others) = match sides {
             [] => return (Log::default(), None),
@@ -67,7 +64,7 @@ impl Log {
         let of = |id: fn(&Log) -> Id| sides.iter().map(id);
         let joined = Log {
             last: of(|side| side.last).max().unwrap_or_default(),
-            // `0-0` on a side without entries: the next search begins at the front.
+            // An empty version yields `0-0`, so the next scan starts at the beginning.
             first: of(|side| side.first).min().unwrap_or_default(),
             deleted: of(|side| side.deleted).max().unwrap_or_default(),
             added: sides.iter().fold(parted.1, |sum, side| {
@@ -83,7 +80,7 @@ impl Log {
         self.writers.get(at + 1).copied()
     }
 
-    /// `actor` writes it now.
+    /// Records `actor` as the current writer, unless it already is.
     pub fn written_by(&mut self, actor: ActorId) {
         if self.writers.last().map(|writer| writer.actor) != Some(actor) {
             self.begin(actor);
@@ -102,12 +99,12 @@ impl Log {
         });
     }
 
-    /// Whether something behind `id` was deleted, so that counting up from there would count what is gone.
+    /// Returns whether an entry at or after `id` was deleted, which makes counting from `id` unreliable.
     pub fn has_gap_behind(&self, id: Id, len: u64) -> bool {
         len > 0 && self.deleted != Id::MIN && self.first <= self.deleted && id <= self.deleted
     }
 
-    /// How many entries were added until `id`, that one included; none if that cannot be known.
+    /// Returns the number of entries added up to and including `id`, if it can be determined.
     pub fn added_until(&self, id: Id, len: u64) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
@@ -125,7 +122,7 @@ impl Log {
         }
     }
 
-    /// The content of its row.
+    /// Encodes the metadata row's value.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
         [self.last, self.first, self.deleted]
@@ -172,7 +169,7 @@ mod tests {
         Id::new(ms, 0)
     }
 
-    /// A log after `actor` has added entries `ids`, taking over from the previous writer.
+    /// Returns the metadata after `actor` takes over and adds the entries `ids`.
     fn write(log: &Log, actor: u64, ids: std::ops::RangeInclusive<u64>) -> Log {
         let mut log = log.clone();
         log.written_by(ActorId(actor));
@@ -182,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_part_where_the_first_of_them_changed_its_writer() {
+    fn stream_versions_diverge_at_the_earliest_change_of_writer() {
         let common = write(&Log::default(), 1, 1..=100);
         let (stayed, cut) = (write(&common, 1, 101..=110), write(&common, 2, 101..=105));
         let (joined, parted) = Log::join(&[stayed.clone(), cut.clone()]);
@@ -203,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_that_have_no_writer_in_common_have_nothing_in_common() {
+    fn stream_versions_without_a_common_writer_diverge_at_the_start() {
         let [one, other] = [1, 2].map(|actor| write(&Log::default(), actor, 1..=3));
         assert_eq!(Log::join(&[one.clone(), other]).1, Some(Id::MIN));
         assert_eq!(Log::join(std::slice::from_ref(&one)), (one, None));
@@ -231,12 +228,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_log_survives_its_encoding(log in any_log()) {
+        fn stream_metadata_encoding_round_trips(log in any_log()) {
             prop_assert_eq!(Log::read(&mut Reader::new(log.to_bytes().into())), Ok(log));
         }
 
         #[test]
-        fn ids_never_go_back_when_sides_are_joined_in_whichever_order(mut sides in proptest::collection::vec(any_log(), 2..5)) {
+        fn merging_metadata_in_any_order_never_lowers_the_last_id(mut sides in proptest::collection::vec(any_log(), 2..5)) {
             let (joined, parted) = Log::join(&sides);
             prop_assert!(sides.iter().all(|side| side.last <= joined.last));
             sides.reverse();
@@ -246,7 +243,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_log_or_an_error(raw: Vec<u8>) {
+        fn decoding_arbitrary_stream_metadata_does_not_panic(raw: Vec<u8>) {
             let _ = Log::read(&mut Reader::new(raw.into()));
         }
     }

@@ -1,7 +1,7 @@
-//! The stream family: a row for each entry, by its id, and rows beside them for what the stream knows of itself, its groups,
-//! their consumers, and each entry that was delivered and not acknowledged.
+//! Stream commands. Each entry is a row keyed by its id. Auxiliary rows hold the stream's metadata, groups, consumers and pending
+//! entries.
 //!
-//! So adding, delivering and acknowledging an entry touch as many rows in a stream of millions as in a short one.
+//! Adding, delivering or acknowledging an entry touches the same number of rows, regardless of the stream's length.
 
 mod add;
 mod changes;
@@ -44,7 +44,6 @@ use opened::{Opened, Way, shown};
 pub use producers::automatic_name;
 pub use read::Reading;
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write(
         "XADD",
@@ -309,7 +308,7 @@ fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
     }
 }
 
-/// Deliveries to a group are no events; each new consumer is one.
+/// Returns one keyspace event per new consumer. Deliveries cause no events.
 fn consumer_events(_: &Call, became: &Became, now: u64) -> EventNames {
     let consumers = became.count(now, true, |tag, name| {
         tag == Tag::STREAM_SIDE && group::is_consumer(name)
@@ -329,7 +328,7 @@ fn ids(args: &[Bytes]) -> Result<Vec<Id>, CommandError> {
     args.iter().map(|arg| Id::parse(arg, 0)).collect()
 }
 
-/// A group that must be there is not, or its stream is not.
+/// Returns the error for a missing stream or consumer group.
 fn no_group(key: &[u8], group: &[u8], after: &str) -> CommandError {
     let [key, group] = [key, group].map(String::from_utf8_lossy);
     let detail = format!("No such key '{key}' or consumer group '{group}'{after}");
@@ -418,14 +417,14 @@ fn range(call: &Call, view: &mut View, way: Way) -> Answer {
     }
 }
 
-/// Entries of a range, with at most so many ids, read while they are written.
+/// Streams the entries of a range as a reply, limited to `count` ids.
 fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) -> Answer {
     let most = usize::try_from(count).unwrap_or(usize::MAX);
     let mut read = || Ok::<_, Fault>(stream.scroll(view, span, way)?.take(most));
     let (counted, read, now) = (read()?, read()?, view.now());
-    // Two entries may have one id: how many there are only a look at all of them tells.
+    // Concurrent entries can share an id, so the reply's length requires a separate scan.
     let count = move || {
-        // An error counts too, or the reply would end before it and pass for whole.
+        // Count errors too; otherwise the reply would end before the error and appear complete.
         counted
             .map(|entry| entry.map_or(1, |entry| shown(Id::MIN, &entry, now).count() as u64))
             .sum()
@@ -441,7 +440,7 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
     )))
 }
 
-/// Entries from an id on, if there are any; very many are read while they are written.
+/// Returns the entries starting at `from`, or `None` if there are none. Large results are streamed.
 fn entries_from(
     view: &mut View,
     stream: &Opened,
@@ -457,7 +456,7 @@ fn entries_from(
     }
 }
 
-/// Entries of a range as clients are told them, with at most so many ids.
+/// Returns the entries of a range as replies, limited to `count` ids.
 fn entries(
     view: &mut View,
     stream: &Opened,

@@ -1,4 +1,4 @@
-//! A stream that was opened: its entries and the rows beside them, read and changed.
+//! Reads and writes a stream's entries, metadata and consumer groups.
 
 use std::ops::ControlFlow;
 
@@ -19,30 +19,30 @@ use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
 use crate::resp::Reply;
 
-/// A stream that is there.
+/// A handle to an existing stream.
 #[derive(Debug, Clone)]
 pub struct Opened<'k> {
     pub(super) key: &'k [u8],
     pub(super) held: HeldKind,
     /// The stream's metadata.
     pub log: Log,
-    /// How many entries it has.
+    /// The number of entries.
     pub len: u64,
 }
 
-/// Which way entries are read.
+/// The scan direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// From the first id on.
+    /// Ascending ids.
     Up,
-    /// From the last one back.
+    /// Descending ids.
     Down,
 }
 
-/// Entries in order, read when they are asked for.
+/// A lazy, ordered iterator over entries.
 pub type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
-/// What several versions of a row say, each with who wrote it.
+/// The decoded concurrent versions of a row, each with its writer.
 type Sides<T> = SmallVec<[(ActorId, T); 1]>;
 
 impl<'k> Opened<'k> {
@@ -108,7 +108,7 @@ impl<'k> Opened<'k> {
         Ok(stream)
     }
 
-    /// Writes how much the stream remembers of idempotent producers. The default needs no row.
+    /// Stores the deduplication window for idempotent producers. The default window needs no row.
     pub fn put_window(&self, draft: &mut Draft, window: IdempotencyWindow) -> Result<(), Fault> {
         if window == IdempotencyWindow::default() {
             return draft.remove_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW]);
@@ -134,22 +134,22 @@ impl<'k> Opened<'k> {
                 },
             )?;
         }
-        // The first entry is not looked for: what a side added may not be here yet, and would lie before what is.
+        // Do not recompute the first entry: another replica's earlier entries may not have arrived yet.
         self.log.begin(draft.scope().actor());
         self.put_log(draft)
     }
 
-    /// Writes the log, as whatever adds or removes entries must.
+    /// Writes the stream's metadata. Must be called after adding or removing entries.
     pub fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Tag::STREAM_SIDE, LOG, self.log.to_bytes().into())
     }
 
-    /// Adds an entry behind all others. The log is to be written afterwards.
+    /// Appends an entry. The caller must then call `put_log`.
     pub fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
-        // Before the entry: what it follows is where this writer begins.
+        // Record the writer first, so that its starting point is the previous last id.
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {
@@ -160,13 +160,13 @@ impl<'k> Opened<'k> {
         Ok(())
     }
 
-    /// Removes an entry that is there. The log is to be written afterwards.
+    /// Removes an existing entry. The caller must then call `put_log`.
     pub fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
         self.len = self.len.saturating_sub(1);
         draft.remove_beside(self.key, Kind::Stream.tag(), &id.name())
     }
 
-    /// Notes the first entry, of which none lies before `from`.
+    /// Recomputes the first entry's id. No entry may exist before `from`.
     pub fn find_first(&mut self, reader: &mut impl KeyReader, from: Id) -> Result<(), Fault> {
         let mut first = Id::MIN;
         if self.len > 0 {
@@ -184,7 +184,7 @@ impl<'k> Opened<'k> {
         reader.element(self.key, self.held, &id.name())
     }
 
-    /// The last entry that is there.
+    /// Returns the id of the last existing entry.
     pub fn last(&self, reader: &mut impl KeyReader) -> Result<Option<Id>, Fault> {
         let mut last = None;
         self.walk(reader, (Id::MIN, Id::MAX), Way::Down, 1, |id, _| {
@@ -194,7 +194,7 @@ impl<'k> Opened<'k> {
         Ok(last)
     }
 
-    /// Calls `each` with the entries of a range, both ends included, until it breaks; `expected` is how many it may want.
+    /// Calls `each` for the entries of an inclusive range until it returns `Break`. `expected` is a hint for the page size.
     pub fn walk(
         &self,
         reader: &mut impl KeyReader,
@@ -232,7 +232,7 @@ impl<'k> Opened<'k> {
         }
     }
 
-    /// Entries of a range as they are now, whatever is written while they are read.
+    /// Returns a snapshot iterator over a range of entries.
     pub fn scroll(
         &self,
         view: &mut View,
@@ -263,7 +263,6 @@ impl<'k> Opened<'k> {
         Ok((!sides.is_empty()).then(joined))
     }
 
-    /// Writes a group.
     pub fn put_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
         draft.put_beside(
             self.key,
@@ -303,7 +302,7 @@ impl<'k> Opened<'k> {
         Ok(groups)
     }
 
-    /// Removes a group with all it has.
+    /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
         for rows in [consumer_rows(&group.name), pending_rows(&group.name)] {
             self.remove_rows(draft, &rows)?;
@@ -322,7 +321,6 @@ impl<'k> Opened<'k> {
         })
     }
 
-    /// A consumer of a group, if it is there.
     pub fn consumer(
         &self,
         reader: &mut impl KeyReader,
@@ -340,7 +338,6 @@ impl<'k> Opened<'k> {
             .reduce(Consumer::join))
     }
 
-    /// Writes a consumer.
     pub fn put_consumer(
         &self,
         draft: &mut Draft,
@@ -352,7 +349,7 @@ impl<'k> Opened<'k> {
         draft.put_beside(self.key, Tag::STREAM_SIDE, &row, consumer.to_bytes().into())
     }
 
-    /// Removes a consumer with all that it has; answers how many entries that were.
+    /// Removes a consumer and its pending entries. Returns the number of those entries.
     pub fn remove_consumer(
         &self,
         draft: &mut Draft,
@@ -375,7 +372,7 @@ impl<'k> Opened<'k> {
         Ok(owned.len() as u64)
     }
 
-    /// A group's consumers by name.
+    /// Returns a group's consumers, sorted by name.
     pub fn consumers(
         &self,
         reader: &mut impl KeyReader,
@@ -399,7 +396,7 @@ impl<'k> Opened<'k> {
         Ok(consumers)
     }
 
-    /// A pending entry, if it is one.
+    /// Returns the group's pending entry for `id`, if any.
     pub fn pending(
         &self,
         reader: &mut impl KeyReader,
@@ -415,7 +412,6 @@ impl<'k> Opened<'k> {
         row.map(|row| pending_of(&row, reader.now())).transpose()
     }
 
-    /// Writes a pending entry.
     pub fn put_pending(
         &self,
         draft: &mut Draft,
@@ -431,7 +427,6 @@ impl<'k> Opened<'k> {
         )
     }
 
-    /// An entry is pending no longer.
     pub fn remove_pending(
         &self,
         draft: &mut Draft,
@@ -441,7 +436,7 @@ impl<'k> Opened<'k> {
         draft.remove_beside(self.key, Tag::STREAM_SIDE, &pending_row(&group.name, id))
     }
 
-    /// The first pending entry of a group; the last id there is if there is none.
+    /// Returns a group's lowest pending id, or `Id::MAX` if there is none.
     pub fn first_pending(
         &self,
         reader: &mut impl KeyReader,
@@ -453,7 +448,7 @@ impl<'k> Opened<'k> {
             .unwrap_or(Id::MAX))
     }
 
-    /// The first and the last pending entry of a group; none if there is none.
+    /// Returns a group's lowest and highest pending ids, if any.
     pub fn pending_ends(
         &self,
         reader: &mut impl KeyReader,
@@ -479,7 +474,7 @@ impl<'k> Opened<'k> {
         Ok(Some((first, first)))
     }
 
-    /// A consumer has asked for something, and perhaps got it: it is there from now on.
+    /// Creates or updates a consumer: sets its seen time and, if it `got` entries, its active time.
     pub fn note_consumer(
         &self,
         draft: &mut Draft,
@@ -496,7 +491,7 @@ impl<'k> Opened<'k> {
         self.put_consumer(draft, group, name, Consumer { seen: now, active })
     }
 
-    /// Calls `each` with what a consumer has, from `from` on, until it breaks.
+    /// Calls `each` for a consumer's pending ids, starting at `from`, until it returns `Break`.
     fn owned(
         &self,
         reader: &mut impl KeyReader,
@@ -505,7 +500,7 @@ impl<'k> Opened<'k> {
         from: Id,
         mut each: impl FnMut(Id) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        // The index has released entries under the empty name too.
+        // The index also lists released entries under the empty consumer name, so scan the pending rows instead.
         if consumer.is_empty() {
             let now = reader.now();
             return self.beside(
@@ -531,7 +526,7 @@ impl<'k> Opened<'k> {
         })
     }
 
-    /// How many entries a consumer has.
+    /// Counts a consumer's pending entries.
     pub fn count_owned(
         &self,
         reader: &mut impl KeyReader,
@@ -589,8 +584,8 @@ impl<'k> Opened<'k> {
         Ok(count)
     }
 
-    /// Calls `each` with rows of `tag` whose names begin with `begin`, and what follows that, until it breaks. `from` is
-    /// where to begin among those that end with an id.
+    /// Calls `each` for every row of `tag` with the name prefix `begin`, passing the rest of the name, until it returns `Break`.
+    /// For names that end with an id, the scan starts at `from`.
     pub(super) fn beside(
         &self,
         reader: &mut impl KeyReader,
@@ -638,7 +633,7 @@ pub struct PendingPages<'a> {
 }
 
 impl<'a> PendingPages<'a> {
-    /// From `from` on; `expected` is how many may be wanted.
+    /// Starts at `from`. `expected` is a hint for the page size.
     pub fn new(
         group: &'a ConsumerGroup,
         consumer: Option<&'a Bytes>,
@@ -705,7 +700,7 @@ impl<'a> PendingPages<'a> {
     }
 }
 
-/// What the versions of a row say, in the order of their dots.
+/// Decodes each concurrent version of a row, in dot order.
 pub(super) fn sides_of<T>(
     row: &Element,
     now: u64,
@@ -729,7 +724,7 @@ pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault>
         .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
 }
 
-/// Sorts rows in the order in which they were written.
+/// A sort key that orders rows by write time.
 pub(super) type WriteOrder = Option<(u64, u64)>;
 
 pub(super) fn write_order(row: &Element) -> WriteOrder {
@@ -749,13 +744,12 @@ fn behind(begin: &[u8]) -> Vec<u8> {
     end
 }
 
-/// An entry as clients are told it. Two that were added under one id at the same time come one after the other, in the
-/// order of their dots.
+/// Renders an entry as replies. Concurrent entries with the same id are all returned, in dot order.
 pub fn shown(id: Id, entry: &Element, now: u64) -> impl Iterator<Item = Reply> {
     shown_by(id, entry, now, |_| true)
 }
 
-/// Those of them that certain writers added.
+/// Like [`shown`], but only for the versions whose writer satisfies `by`.
 pub fn shown_by(
     id: Id,
     entry: &Element,
@@ -773,7 +767,7 @@ pub fn shown_by(
     entries.into_iter()
 }
 
-/// Fields and values of an entry, in turn.
+/// Decodes an entry into alternating fields and values.
 pub fn fields(data: &Bytes) -> Vec<Reply> {
     field_texts(data).map(Reply::Bulk).collect()
 }

@@ -1,4 +1,4 @@
-//! What was delivered and not acknowledged: XACK, XNACK, XPENDING, XCLAIM, XAUTOCLAIM.
+//! Commands for pending entries: `XACK`, `XNACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 //!
 //! Pending entries are counted on demand: a stored count that two sides of a network partition wrote would stay wrong.
 
@@ -34,9 +34,9 @@ pub(super) fn xack(call: &Call, draft: &mut Draft) -> Answer {
 /// The arguments of an XNACK.
 struct Release {
     ids: Vec<Id>,
-    /// The new count of deliveries, if it does not follow from the old one.
+    /// The delivery count to set, from `RETRYCOUNT` or `FATAL`.
     times: Option<u64>,
-    /// Whether the last delivery does not count.
+    /// Whether to subtract the last delivery from the count (`SILENT`).
     is_silent: bool,
     force: bool,
 }
@@ -107,7 +107,7 @@ pub(super) fn xnack(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(released))
 }
 
-/// Which pending entries are asked for.
+/// The filter of the extended form of `XPENDING`.
 struct Asked<'a> {
     idle: i64,
     from: Id,
@@ -157,7 +157,7 @@ pub(super) fn xpending(call: &Call, view: &mut View) -> Answer {
     }
 }
 
-/// How many are pending, from which id to which, and how many each consumer has.
+/// Builds the `XPENDING` summary: the total, the id range, and the count per consumer.
 fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
     let Some((first, last)) = stream.pending_ends(view, group)? else {
         return Ok(Reply::array([
@@ -214,17 +214,17 @@ fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked
     Ok(Reply::Array(found))
 }
 
-/// Milliseconds since then, below zero for a time to come.
+/// Returns `now - then` in milliseconds, which is negative for a future time.
 fn elapsed(now: u64, then: u64) -> i64 {
     signed(now).saturating_sub(signed(then))
 }
 
-/// Whether an entry was released, or has been pending for so many milliseconds.
+/// Returns whether an entry was released or has been idle for at least `least` milliseconds.
 fn is_idle(pending: &PendingEntry, now: u64, least: i64) -> bool {
     pending.consumer.is_none() || elapsed(now, pending.delivered) >= least
 }
 
-/// Words after the ids of an XCLAIM.
+/// The options of `XCLAIM`.
 #[derive(Debug, Default)]
 struct Claim {
     delivered: Option<i64>,
@@ -281,7 +281,7 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
         .collect();
     let claim = Claim::parse(call, 5 + ids.len(), now)?;
     group.last = claim.last.max(group.last);
-    // A time that makes no sense is taken for now: clients reckon from their own clocks.
+    // Replace a negative or future time with the current time, because client clocks may be skewed.
     let delivered = claim
         .delivered
         .and_then(|at| u64::try_from(at).ok())
@@ -333,7 +333,7 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Array(claimed))
 }
 
-/// A stream and its group, both of which must be there.
+/// Opens a stream and its consumer group, failing if either is missing.
 fn existing<'k>(
     call: &Call<'k>,
     draft: &mut Draft,
@@ -349,7 +349,7 @@ fn least_idle(call: &Call) -> Result<i64, CommandError> {
     Ok(int(call.arg(4)).map_err(|_| text())?.max(0))
 }
 
-/// How many pending entries an XAUTOCLAIM looks at for each that it may return.
+/// `XAUTOCLAIM` examines at most `COUNT` times this many pending entries.
 const EXAMINED_PER_CLAIM: u64 = 10;
 
 pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
@@ -385,7 +385,7 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
     ]))
 }
 
-/// An XAUTOCLAIM under way.
+/// The state of a running `XAUTOCLAIM`.
 struct Taking<'a> {
     group: &'a ConsumerGroup,
     consumer: &'a Bytes,
@@ -396,7 +396,7 @@ struct Taking<'a> {
 }
 
 impl Taking<'_> {
-    /// Takes up to `count` entries from `from` on; answers where to go on, `0-0` at the end.
+    /// Claims up to `count` entries starting at `from`. Returns the next cursor, or `0-0` at the end.
     fn take(
         &mut self,
         draft: &mut Draft,
@@ -419,7 +419,7 @@ impl Taking<'_> {
         Ok(Id::MIN)
     }
 
-    /// Takes an entry that has been pending for long enough, or forgets one that is gone; says whether it did.
+    /// Claims an idle entry, or drops a deleted entry from the pending list. Returns whether it did either.
     fn take_one(
         &mut self,
         draft: &mut Draft,
@@ -457,7 +457,7 @@ impl Taking<'_> {
 }
 
 fn count_of(arg: &[u8]) -> Result<u64, CommandError> {
-    /// As many as Redis has room to note.
+    /// The largest `COUNT` that Redis accepts.
     const MOST: i64 = i64::MAX / 16;
     let count = int(arg).ok().filter(|count| (1..=MOST).contains(count));
     count

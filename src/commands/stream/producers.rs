@@ -1,15 +1,15 @@
-//! Idempotent producers: what `XADD IDMP` remembers, `XCFGSET` and `XIDMPRECORD`.
+//! Idempotent producers: the deduplication state of `XADD IDMP`, and the commands `XCFGSET` and `XIDMPRECORD`.
 //!
-//! | row | content |
+//! | row and its key | value |
 //! |---|---|
-//! | message: producer, name | the id of its entry |
-//! | queue: producer | the numbers of its first place and of its next one |
-//! | place: producer, number | id and name of a message |
-//! | totals | the counts of `XINFO`, and where the next sweep begins |
-//! | window | what `XCFGSET` has set |
+//! | message: producer, message name | the id of the stream entry |
+//! | queue: producer | the numbers of the first and next queue slots |
+//! | place (queue slot): producer, number | the entry id and message name |
+//! | totals | the counters for `XINFO`, and the cursor of the cleanup sweep |
+//! | window | the limits set by `XCFGSET` |
 //!
-//! So an `XADD` touches a few rows, whatever the window. A message counts as absent once its time has passed. Its rows go when
-//! its producer adds the next one, or when a new producer sweeps the queues of others.
+//! An `XADD` touches only a few rows, regardless of the deduplication window's size. Expired messages are ignored. Their rows are
+//! deleted on the producer's next `XADD`, or by the sweep that each new producer triggers.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -28,7 +28,8 @@ use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
 use crate::model::{Draft, Element, Fault, KeyReader, Span};
 use crate::resp::Reply;
 
-/// How many queues each new producer sweeps. More than one, so that abandoned queues go faster than they come.
+/// How many existing queues are cleaned up per new producer. More than one, so that abandoned queues are removed faster than they
+/// are created.
 const SWEPT: usize = 3;
 
 /// The producers of an opened stream.
@@ -55,7 +56,7 @@ impl<'s> Producers<'s> {
         })
     }
 
-    /// The entry that a producer has added under this name, if it is within the window.
+    /// Returns the entry id of a producer's message, if the message is still in the deduplication window.
     pub fn find(
         &self,
         reader: &mut impl KeyReader,
@@ -71,7 +72,7 @@ impl<'s> Producers<'s> {
         Ok(id.filter(|id| is_recent(*id, self.window, reader.now())))
     }
 
-    /// Remembers a message that [`Producers::find`] does not know.
+    /// Records a new message, for which [`Producers::find`] returned `None`.
     pub fn record(
         &mut self,
         draft: &mut Draft,
@@ -126,7 +127,7 @@ impl<'s> Producers<'s> {
         Ok((producers.len() as u64, messages))
     }
 
-    /// Removes the messages at the front of a queue that are beyond the window. Returns the places that are left.
+    /// Removes the oldest messages that are outside the deduplication window. Returns the remaining range of queue slots.
     fn forget_oldest(
         &self,
         draft: &mut Draft,
@@ -135,7 +136,7 @@ impl<'s> Producers<'s> {
     ) -> Result<Range<u64>, Fault> {
         while !places.is_empty() {
             let place = place_row(producer, places.start);
-            // Each side of a network partition may have filled the place.
+            // Each side of a network partition may have written this queue slot.
             let messages = self
                 .stream
                 .sides(draft, &place, |it| Ok((Id::read(it)?, it.rest())))?;
@@ -151,7 +152,7 @@ impl<'s> Producers<'s> {
             }
             for (_, (id, name)) in messages {
                 let row = message_row(producer, &name);
-                // The name may have been used again since.
+                // A later message may have reused the name.
                 if read_row(draft, self.stream, &row, message_of)? == Some(id) {
                     self.remove(draft, &row)?;
                 }
@@ -162,7 +163,8 @@ impl<'s> Producers<'s> {
         Ok(places)
     }
 
-    /// Skips a gap at the front of a queue. It may be wide, if one side of a network partition has begun the queue anew.
+    /// Returns the next occupied queue slot after a gap. The gap can be large if one side of a network partition restarted the
+    /// queue.
     fn next_place(
         &self,
         draft: &mut Draft,
@@ -256,7 +258,7 @@ fn pair(first: u64, second: u64) -> Vec<u8> {
     data
 }
 
-/// The two numbers with which each version of a row begins, and the rest of it.
+/// Decodes each version of a row as two varints and the remaining bytes.
 fn pairs_of(row: &Element, now: u64) -> Result<impl Iterator<Item = (u64, u64, Bytes)>, Fault> {
     let sides = sides_of(row, now, |it: &mut Reader| {
         Ok((it.varint()?, it.varint()?, it.rest()))
@@ -264,7 +266,7 @@ fn pairs_of(row: &Element, now: u64) -> Result<impl Iterator<Item = (u64, u64, B
     Ok(sides.into_iter().map(|(_, side)| side))
 }
 
-/// Of concurrent windows, the longer time and the greater size hold.
+/// Decodes the deduplication window. Concurrent versions merge to the longest duration and the largest size.
 pub(super) fn window_of(row: &Element, now: u64) -> Result<IdempotencyWindow, Fault> {
     let (seconds, size) = pairs_of(row, now)?.fold((1, 1), |(a, b), it| (it.0.max(a), it.1.max(b)));
     Ok(IdempotencyWindow { seconds, size })
@@ -295,7 +297,7 @@ pub(super) fn is_recent(id: Id, window: IdempotencyWindow, now: u64) -> bool {
     id.ms().saturating_add(window.seconds.saturating_mul(1000)) > now
 }
 
-/// The name that `IDMPAUTO` gives a message, whatever the order of its fields. It equals that of Redis, whose files have it.
+/// Computes the message id for `IDMPAUTO`, independent of field order. It must match Redis' hash, which RDB files contain.
 pub fn automatic_name(fields: &[Bytes]) -> Bytes {
     let (mut sums, mut parity) = ([0u64; 2], 0u128);
     let halves = |hash: u128| [hash as u64, (hash >> 64) as u64];

@@ -17,10 +17,10 @@ use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 
-/// What is asked for.
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reading<'a> {
-    /// Where the keys begin; as many ids follow them.
+    /// The position of the first key. One id per key follows the keys.
     pub at: usize,
     /// How many streams there are.
     pub streams: usize,
@@ -29,15 +29,14 @@ pub struct Reading<'a> {
     args: &'a [Bytes],
     /// Group and consumer.
     pub group: Option<(&'a Bytes, &'a Bytes)>,
-    /// Most entries of each stream.
+    /// Maximum number of entries per stream.
     count: u64,
     no_ack: bool,
-    /// Pending entries that have been idle for so many milliseconds come before new ones.
+    /// `CLAIM`: pending entries idle for this many milliseconds are delivered before new entries.
     claim: Option<u64>,
 }
 
 impl<'a> Reading<'a> {
-    /// What a call of either command asks for.
     pub fn parse(call: &Call<'a>) -> Result<Reading<'a>, CommandError> {
         let (args, of_group) = (call.args, call.spec.name == "XREADGROUP");
         let mut asked = Reading {
@@ -111,7 +110,7 @@ impl<'a> Reading<'a> {
         no_group(key, group, IN_READING)
     }
 
-    /// Each key with what stands for its id.
+    /// Yields each key with its unparsed id argument.
     pub fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
         let (keys, ids) = self
             .args
@@ -124,7 +123,7 @@ impl<'a> Reading<'a> {
 
 const IN_READING: &str = " in XREADGROUP with GROUP option";
 
-/// Hashes all arguments except the consumer and the timeout, which do not decide whether there is an entry.
+/// Hashes all arguments except the consumer and the timeout, which do not affect whether entries are available.
 fn question(call: &Call) -> u128 {
     let (mut hash, mut args) = (xxhash_rust::xxh3::Xxh3Default::new(), call.args.iter());
     let mut add = |arg: &Bytes| {
@@ -153,13 +152,13 @@ pub(super) const FOR_ENTRIES: &Waits = &Waits {
     ..FOR_ANYTHING
 };
 
-/// XREADGROUP is also told when its stream or group is gone.
+/// A blocked `XREADGROUP` also wakes when its stream or group is deleted.
 pub(super) const FOR_ANYTHING: Waits = Waits {
     timeout: |call| Ok(Reading::parse(call)?.block),
     keys: |call| keys(call.args),
     kind: None,
     question: Some(question),
-    // Each try reads all pending entries, so a long idle time gets fewer of them.
+    // Each retry reads all pending entries, so retry less often for a long idle time.
     retry_after: |call| {
         let idle = Reading::parse(call).ok()?.claim?;
         Some(Duration::from_millis((idle / 10).clamp(100, 1_000)))
@@ -195,7 +194,7 @@ fn only_groups(option: &str) -> CommandError {
         .into()
 }
 
-/// Where the keys stand; none in what is no such call.
+/// Returns the key positions; empty for a malformed call.
 pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     let mut at = 1;
     while let Some(word) = args.get(at) {
@@ -239,7 +238,7 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
             }
             id => Id::parse(id, 0)?,
         };
-        // For a client that waits, the last entry is the last one when it wakes.
+        // Keep `+` unresolved, so that a blocked client gets the entry that is last when it wakes.
         ids.push(if id.as_ref() == b"+" {
             id.clone()
         } else {
@@ -264,7 +263,7 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
     Ok(answer(found))
 }
 
-/// Streams with their entries, or that there is nothing.
+/// Replies with the streams and their entries, or nil if there are none.
 fn answer(found: Vec<(Reply, Reply)>) -> Reply {
     if found.is_empty() {
         Reply::NilArray
@@ -273,12 +272,12 @@ fn answer(found: Vec<(Reply, Reply)>) -> Reply {
     }
 }
 
-/// What a consumer wants of a stream.
+/// The id argument of `XREADGROUP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wants {
-    /// `>`: what nobody has had.
+    /// `>`: entries never delivered to the group.
     New,
-    /// What it has, behind this id.
+    /// The consumer's pending entries after this id.
     Own(Id),
 }
 
@@ -302,9 +301,9 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     }
     let mut found = Vec::new();
     for (key, stream, wants) in opened {
-        // A stream may be named twice.
+        // Re-read the group, because the command may name a stream twice.
         let group = stream.group(draft, group)?.unwrap_or_default();
-        // As in Redis, asking for the history of one stream ends CLAIM for those after it.
+        // As in Redis, reading one stream's history disables `CLAIM` for the following streams.
         asked.claim = asked.claim.filter(|_| wants == Wants::New);
         let reader = Reader {
             stream: &stream,
@@ -323,7 +322,7 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     Ok(answer(found))
 }
 
-/// An entry as `CLAIM` shows it: with its idle time, and how often it was delivered before.
+/// Appends the idle time and previous delivery count to an entry, for `CLAIM`.
 fn with_history(mut entry: Reply, idle: u64, times: u64) -> Reply {
     if let Reply::Array(parts) = &mut entry {
         parts.extend([idle, times].map(|number| Reply::Int(signed(number))));
@@ -348,7 +347,7 @@ struct Reader<'r, 'k> {
 }
 
 impl Reader<'_, '_> {
-    /// Delivers what nobody of the group has had.
+    /// Delivers entries that the group has not received yet, preceded by any claimed entries.
     fn deliver(&self, draft: &mut Draft) -> Result<Vec<Reply>, Fault> {
         let (stream, now) = (self.stream, draft.now());
         let mut group = self.group.clone();
@@ -470,7 +469,7 @@ impl Reader<'_, '_> {
         Ok(!waits || known.is_none_or(|known| draft.now().saturating_sub(known.seen) >= LATELY_MS))
     }
 
-    /// Delivers what the consumer has once more.
+    /// Redelivers the consumer's pending entries after the id `behind`.
     fn deliver_again(&self, draft: &mut Draft, behind: Id) -> Result<Vec<Reply>, Fault> {
         let stream = self.stream;
         let mut found = Vec::new();

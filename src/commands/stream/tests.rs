@@ -1,11 +1,11 @@
-//! What takes many commands to show.
+//! Stream tests that need long command sequences.
 
 use super::opened::Opened;
 use super::*;
 use crate::commands::harness::TestReplica;
 
 #[test]
-fn what_was_acknowledged_is_not_looked_through_again_and_what_is_claimed_before_it_is_found() {
+fn pending_scan_skips_acknowledged_entries_but_finds_force_claimed_ones() {
     let mut replica = TestReplica::new(1);
     replica.run("XGROUP CREATE s g 0 MKSTREAM");
     for n in 1..=25 {
@@ -30,7 +30,7 @@ fn what_was_acknowledged_is_not_looked_through_again_and_what_is_claimed_before_
 }
 
 #[test]
-fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() {
+fn long_range_replies_are_streamed_in_both_directions_and_with_count() {
     let mut replica = TestReplica::new(1);
     let entries = READ_AT_ONCE + 10;
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
@@ -71,7 +71,7 @@ fn long_ranges_are_read_while_they_are_written_whichever_way_and_with_a_count() 
 }
 
 #[test]
-fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() {
+fn xread_streams_long_results_and_buffers_short_ones() {
     let mut replica = TestReplica::new(1);
     let entries = READ_AT_ONCE + 10;
     (1..=entries).for_each(|n| drop(replica.run(&format!("XADD s {n}-0 f v"))));
@@ -82,7 +82,7 @@ fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() 
         };
         let length = |reply: &Reply| match reply {
             Reply::Array(entries) => entries.len(),
-            // As many as it says there are.
+            // The announced length must match the entries delivered.
             Reply::Long(long) => match (long.left(), long.whole()) {
                 (left, Reply::Array(entries)) if left == entries.len() as u64 => {
                     entries.len() + 1_000_000
@@ -104,7 +104,7 @@ fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() 
     assert_eq!(lengths("XREAD STREAMS s 10"), [READ_AT_ONCE as usize]);
 }
 
-/// How many rows stream `s` has for the queues, places and messages of producers.
+/// Counts the rows of idempotent producer state in stream `s`.
 fn producer_rows(replica: &mut TestReplica) -> usize {
     replica.view(Default::default(), |view| {
         let (stream, mut count) = (Opened::read(view, b"s").unwrap().unwrap(), 0);
@@ -121,7 +121,7 @@ fn producer_rows(replica: &mut TestReplica) -> usize {
 }
 
 #[test]
-fn messages_expire_and_producers_that_never_return_leave_no_rows() {
+fn idempotency_records_expire_and_abandoned_producers_are_cleaned_up() {
     let mut replica = TestReplica::new(1);
     let first = replica.run("XADD s IDMP p 1 * f v");
     replica.now += 99_999;
@@ -139,7 +139,7 @@ fn messages_expire_and_producers_that_never_return_leave_no_rows() {
 }
 
 #[test]
-fn the_messages_of_both_sides_are_recognised_and_leave_the_window() {
+fn concurrent_idempotency_records_deduplicate_and_are_later_evicted() {
     let [mut one, mut other] = [1, 2].map(TestReplica::new);
     let add = |side: &mut TestReplica, name: u32| side.run(&format!("XADD s IDMP p {name} * f v"));
     one.run("XADD s 1 f v");

@@ -1,4 +1,4 @@
-//! Conditions on a string's value (`IFEQ` and its kin), and the commands that delete by them.
+//! Conditions on a string's value (`IFEQ`, `IFNE`, `IFDEQ`, `IFDNE`), and conditional deletion.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
@@ -36,7 +36,7 @@ impl Comparison {
             })
     }
 
-    /// Whether it holds for the string at `key`. An absent key equals nothing.
+    /// Evaluates the comparison for the string at `key`. A missing key is unequal to every operand.
     pub(super) fn holds(
         self,
         draft: &mut Draft,

@@ -20,9 +20,9 @@ pub(super) fn getrange(call: &Call, view: &mut View) -> Answer {
     reply_with(view, &text, span(text.len(), start, end))
 }
 
-/// Bytes `start` to `end`, both included; negative ones count from the end, and what lies outside is left out.
+/// Clamps the inclusive range `start..=end` to a string of `len` bytes. Negative offsets count from the end.
 fn span(len: usize, start: i64, end: i64) -> Range<usize> {
-    // Both before the first byte would otherwise become the first byte.
+    // Without this check, a reversed range before the start would be clamped to the first byte.
     if start < 0 && end < 0 && start > end {
         return 0..0;
     }
@@ -53,7 +53,7 @@ pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
     let (key, value) = (call.arg(1), call.arg(3));
     let offset = usize::try_from(call.int(2)?).map_err(|_| "ERR offset is out of range")?;
     let old = draft.string(key)?.unwrap_or_default();
-    // Nothing to write: not even an absent key comes into being.
+    // An empty value writes nothing and does not create the key.
     if value.is_empty() {
         return Ok(int_reply(old.len()));
     }
@@ -75,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_slice_is_what_a_walk_over_the_positions_finds(text: Vec<u8>, start in -12i64..12, end in -12i64..12) {
+        fn getrange_bounds_match_a_byte_by_byte_model(text: Vec<u8>, start in -12i64..12, end in -12i64..12) {
             let len = text.len() as i64;
             let place = |at: i64| if at < 0 { (at + len).max(0) } else { at };
             let reversed = start < 0 && end < 0 && start > end;
@@ -87,7 +87,7 @@ mod tests {
         }
 
         #[test]
-        fn the_ends_of_the_numbers_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
+        fn extreme_range_bounds_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
             prop_assert!(span(text.len(), start, end).end <= text.len());
         }
     }

@@ -28,7 +28,7 @@ struct Options<'a> {
     upper: Option<&'a Bytes>,
     saturates: bool,
     end: End<'a>,
-    /// `ENX`: an expiry that the key has already stays.
+    /// `ENX`: keep the key's existing expiry.
     keeps_expiry: bool,
 }
 

@@ -1,5 +1,5 @@
-//! LCS: the longest common subsequence of two strings, by the textbook table. Where several are as long, the walk back
-//! through the table takes the same turns as Redis', so that the answers agree.
+//! `LCS`: the longest common subsequence of two strings, by dynamic programming. Backtracking breaks ties as Redis does, so the
+//! results match.
 
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::commands::core::call::{Call, int_reply};
@@ -34,7 +34,7 @@ pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
             ("len", int_reply(table.longest())),
         ]));
     }
-    // The walk goes backwards.
+    // Backtracking yields the matches in reverse order.
     let parts = matches
         .iter()
         .rev()
@@ -98,7 +98,7 @@ impl Match {
     }
 }
 
-/// How long the longest common subsequence of every two beginnings is.
+/// The LCS length for every pair of prefixes.
 struct Table {
     cells: Vec<u32>,
     width: usize,

@@ -1,7 +1,7 @@
-//! The string family: values as they are, cut, joined and counted.
+//! String commands, including counters.
 //!
-//! Numbers: `INCR` and kin add to a counter, whose concurrent increments all count; `INCRBYFLOAT` writes its result as a
-//! value, so that concurrent ones become siblings, because sums of floats depend on their order.
+//! `INCR` and related commands use a counter in which all concurrent increments count. `INCRBYFLOAT` writes a plain value,
+//! because floating-point sums depend on order, so concurrent calls create siblings.
 
 mod compare;
 mod edit;
@@ -28,7 +28,6 @@ use crate::model::text::parts_of;
 use crate::model::{Draft, Fault, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     read("GET", "key", get).doc("Returns the string at a key.", "1.0.0", "O(1)").flags(Flags::FAST),
     write(
@@ -209,7 +208,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
     }
 }
 
-/// A range of a text as a reply. A large one is read while it is written, as the text was at this moment.
+/// Replies with a byte range of a string. A large range is streamed from a snapshot.
 fn reply_with(view: &mut View, text: &Text, range: Range<usize>) -> Answer {
     let sizes = view.source().text_sizes();
     if text.large().is_none() || range.len() <= sizes.message {

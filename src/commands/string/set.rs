@@ -1,4 +1,4 @@
-//! SET and its kin: writing a string whole, under conditions and with an expiry.
+//! `SET` and related commands, which write a whole string with optional conditions and expiry.
 
 use bytes::Bytes;
 
@@ -14,14 +14,14 @@ use crate::resp::Reply;
 
 pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     let (key, value) = (call.arg(1), call.arg(2));
-    // Most calls have no options, and need not pay for them.
+    // Fast path: most calls have no options.
     if call.args.len() == 3 {
         draft.set(key, kept(value), Ttl::Set(Deadline::Never))?;
         return Ok(Reply::ok());
     }
     let options = SetOptions::parse(call.cursor(3))?;
     let deadline = options.end.deadline(call, draft.now())?;
-    // What was there is looked at only by those who ask.
+    // Read the old value only if an option needs it.
     let old = if options.get { draft.text(key)? } else { None };
     let there =
         old.is_some() || (!options.get && options.condition.is_some() && draft.exists(key)?);
@@ -48,14 +48,14 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
 pub struct SetAll<'a> {
     /// Keys with their values.
     pub pairs: &'a [[Bytes; 2]],
-    /// Whether all keys must exist, or none.
+    /// True if all keys must exist (`XX`), false if none may exist (`NX`).
     pub must_exist: Option<bool>,
     /// The expiry of all keys.
     pub ttl: Ttl,
 }
 
 impl<'a> SetAll<'a> {
-    /// Reads a call that is made at `now`.
+    /// Parses `MSETEX`, resolving a relative expiry against `now`.
     pub fn parse(call: &Call<'a>, now: u64) -> Result<SetAll<'a>, CommandError> {
         let words = pair_words(call.arg(1)).ok_or("ERR invalid numkeys value")?;
         let mut rest = call.cursor(2);
@@ -77,7 +77,7 @@ impl<'a> SetAll<'a> {
     }
 }
 
-/// How many arguments so many pairs are.
+/// Parses `numkeys` and returns the number of key and value arguments.
 fn pair_words(numkeys: &[u8]) -> Option<usize> {
     let count = parse_i64(numkeys).filter(|count| (1..=i32::MAX.into()).contains(count))?;
     usize::try_from(count * 2).ok()
@@ -158,8 +158,7 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Bulk(text))
 }
 
-/// Writes `value` with a deadline. A deadline in the past deletes the key instead, because a
-/// deadline hides no later write.
+/// Writes `value` with an expiry time. A past time deletes the key instead, because an expiry does not hide writes made after it.
 fn set_until(
     draft: &mut Draft,
     key: &[u8],
@@ -172,7 +171,7 @@ fn set_until(
     }
 }
 
-/// Ends a key at `deadline`, at once if that has passed.
+/// Sets a key's expiry time, or deletes the key if that time has passed.
 pub(super) fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<(), Fault> {
     if deadline <= draft.now() {
         draft.remove(key)
@@ -182,31 +181,31 @@ pub(super) fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<
     .map(drop)
 }
 
-/// What must be so for SET to write.
+/// The existence condition of `SET`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Condition {
-    /// `NX`
+    /// `NX`: the key must not exist.
     Absent,
-    /// `XX`
+    /// `XX`: the key must exist.
     Present,
 }
 
-/// What becomes of a key's time to live.
+/// The expiry option of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum End<'a> {
-    /// Nothing was said of it.
+    /// No expiry option was given.
     #[default]
     Unsaid,
-    /// `KEEPTTL`
+    /// `KEEPTTL`: keep the current expiry.
     Keep,
-    /// `PERSIST`
+    /// `PERSIST`: remove the expiry.
     Persist,
-    /// `EX` and kin, with their number.
+    /// `EX`, `PX`, `EXAT` or `PXAT`, with its argument.
     At(When, &'a Bytes),
 }
 
 impl<'a> End<'a> {
-    /// GETEX's only options.
+    /// Parses the options of `GETEX`, which are all expiry options.
     fn parse_alone(mut rest: Cursor<'a>) -> Result<End<'a>, CommandError> {
         let mut end = End::Unsaid;
         while let Some(word) = rest.next_arg() {
@@ -223,7 +222,7 @@ impl<'a> End<'a> {
         Ok(End::At(When::option(word).ok_or(SYNTAX)?, rest.expect()?))
     }
 
-    /// One option after another: the same one may be said again, and the last counts.
+    /// Combines two expiry options. Only the same option may be repeated, and the last value wins.
     fn then(self, next: End<'a>) -> Result<End<'a>, CommandError> {
         match (self, next) {
             (End::Unsaid, _) | (End::Keep, End::Keep) | (End::Persist, End::Persist) => Ok(next),
@@ -263,7 +262,7 @@ impl<'a> SetOptions<'a> {
             } else if word.eq_ignore_ascii_case(b"GET") {
                 options.get = true;
             } else if let Some(comparison) = Comparison::named(word) {
-                // Redis refuses NX and XX before a comparison, and applies them after one.
+                // Redis rejects `NX` and `XX` before a comparison option such as `IFEQ`, but accepts them after it.
                 let former = options.comparison.replace((comparison, rest.expect()?));
                 if options.condition.is_some() || former.is_some_and(|it| it.0 != comparison) {
                     return Err(SYNTAX.into());

@@ -1,4 +1,4 @@
-//! The rows of the dynamo family together with the prefixes, as subcommands and as dotted words.
+//! The table of `DYNAMO` commands, in subcommand form (`DYNAMO GET`) and dotted form (`DYNAMO.GET`).
 
 use super::prefix::{TRACE, WITH};
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
@@ -10,7 +10,7 @@ use crate::commands::dynamo::operate::{
 };
 use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
 
-/// The container.
+/// The parent command `DYNAMO`.
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(
         "Siblings, contexts, quorums, and where keys lie.",
@@ -25,7 +25,7 @@ const SUBCOMMANDS: &[Spec] = &[
     BACKUPS, RESTORE, SCRUB, HELP,
 ];
 
-/// The subcommands of `DYNAMO`, each as one word.
+/// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
 pub const DOTTED: &[Spec] = &[
     dotted(GET, "DYNAMO.GET"),
     dotted(PUT, "DYNAMO.PUT"),

@@ -1,5 +1,4 @@
-//! Commands by name. Every request looks its command up here, so a look-up allocates nothing and compares, nearly
-//! always, with one name.
+//! Command lookup by name. It runs for every request, so it allocates nothing and usually compares only one name.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -11,7 +10,7 @@ use crate::commands::core::spec::Spec;
 /// No command has a longer name.
 const MAX_NAME: usize = 32;
 
-/// Places per command: so sparse that names seldom meet.
+/// Hash table slots per command. The low load factor makes collisions rare.
 const PLACES: usize = 8;
 
 /// A hash table with open addressing, filled once.
@@ -44,25 +43,25 @@ impl Index {
         index
     }
 
-    /// The command of this name, in any case.
+    /// Looks up a command by name, ignoring case.
     pub(super) fn find(&self, name: &[u8]) -> Option<&'static Spec> {
         if name.len() > MAX_NAME {
             return None;
         }
-        // The first empty place ends the search.
+        // The first empty slot ends the search.
         self.probe(name)
             .map_while(|at| self.places.get(at).copied().flatten())
             .find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// The places where `name` may stand, in order.
+    /// Returns the linear probe sequence for `name`.
     fn probe(&self, name: &[u8]) -> impl Iterator<Item = usize> + use<> {
         let (size, start) = (self.places.len(), (hash(name) >> self.shift) as usize);
         (0..size).map(move |step| (start + step) & (size - 1))
     }
 }
 
-/// Of the first and last eight bytes and the length; blind to case, since a letter's case is one bit.
+/// Hashes the length and the first and last eight bytes, with the ASCII case bit masked out.
 fn hash(name: &[u8]) -> u64 {
     const UPPER: u64 = 0xdfdf_dfdf_dfdf_dfdf;
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -78,7 +77,7 @@ fn hash(name: &[u8]) -> u64 {
     mixed.wrapping_mul(ODD)
 }
 
-/// The place of a command among [`everything`]. Each declaration stays in one static table, so its address names it.
+/// Returns a command's index in [`everything`]. Declarations are static, so their addresses identify them.
 #[inline]
 pub fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
@@ -89,7 +88,7 @@ pub fn place(spec: &Spec) -> Option<usize> {
         .copied()
 }
 
-/// Addresses differ in their lower bits, all but the last few.
+/// A fast hasher for pointers, which discards the alignment bits.
 #[derive(Debug, Default)]
 struct Address(u64);
 
@@ -114,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_is_found_in_any_case_and_nothing_else_is() {
+    fn command_index_ignores_case_and_rejects_unknown_names() {
         for spec in all() {
             let name = spec.name.as_bytes();
             let mixed: Vec<u8> = name
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn names_seldom_share_a_place() {
+    fn command_name_hashes_rarely_collide() {
         let met = all().filter(|spec| {
             let name = spec.name.as_bytes();
             let first = commands().probe(name).next().unwrap();

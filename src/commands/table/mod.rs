@@ -1,4 +1,4 @@
-//! The table of all commands, and look-ups in it. No family imports it.
+//! The table of all commands, and lookups in it. The command modules do not import this module.
 
 mod dynamo;
 mod index;
@@ -16,8 +16,8 @@ use super::{
     string, transactions, zset,
 };
 
-/// Every command, by family. A static, not a constant: a declaration has one address, by which statistics know it, and a
-/// constant may have one wherever it is named.
+/// All commands, by family. This must be a `static`: statistics identify a declaration by its address, and a `const` may have a
+/// different address at each use.
 #[rustfmt::skip]
 pub static FAMILIES: &[&[Spec]] = &[
     string::TABLE,
@@ -43,17 +43,17 @@ pub static FAMILIES: &[&[Spec]] = &[
     dynamo::DOTTED,
 ];
 
-/// Every command; subcommands are their containers' children.
+/// Returns all top-level commands, without subcommands.
 pub fn all() -> impl Iterator<Item = &'static Spec> + Clone {
     FAMILIES.iter().flat_map(|family| family.iter())
 }
 
-/// The command of this name, in any case.
+/// Looks up a command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<&'static Spec> {
     index::commands().find(name)
 }
 
-/// The subcommand of this name, in any case.
+/// Looks up a subcommand by name, ignoring case.
 pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
     container
         .children
@@ -61,10 +61,10 @@ pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
         .find(|child| child.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// What `args` call: a command or subcommand that allows so many arguments.
+/// Looks up the command or subcommand in `args`, and checks the argument count.
 ///
 /// # Errors
-/// Redis' own for an unknown command or subcommand and for a wrong number of arguments.
+/// Returns Redis' error for an unknown command or subcommand, or a wrong argument count.
 pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = lookup(args)?;
     if spec.allows(args.len()) {
@@ -74,7 +74,7 @@ pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     }
 }
 
-/// The command or subcommand that `args` name, without a check of their number.
+/// Looks up the command or subcommand in `args`, without checking the argument count.
 pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = args
         .first()
@@ -88,7 +88,7 @@ pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     }
 }
 
-/// The command or subcommand behind a name such as `get` or `client|list`, in any case.
+/// Looks up a full name such as `get` or `client|list`, ignoring case.
 pub fn by_full_name(name: &[u8]) -> Option<&'static Spec> {
     let mut parts = name.split(|&byte| byte == b'|');
     let spec = find(parts.next()?)?;
@@ -112,7 +112,7 @@ const _: () = {
     }
 };
 
-/// Stops the build if a row lacks a fact that has no safe default.
+/// Fails compilation if a declaration omits a property that has no safe default.
 const fn assert_complete(mut rows: &[Spec]) {
     while let [spec, rest @ ..] = rows {
         if matches!(spec.run, Handler::Write(_)) {

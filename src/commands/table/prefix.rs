@@ -1,4 +1,4 @@
-//! `DYNAMO.WITH` and `DYNAMO.TRACE`: prefixes, which look up the command that follows them.
+//! The prefix commands `DYNAMO.WITH` and `DYNAMO.TRACE`, which wrap another command.
 
 use bytes::Bytes;
 
@@ -34,12 +34,12 @@ pub(super) const TRACE: Spec = sub(
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]))
 .mark(Mark::Traces);
 
-/// A call with a prefix, taken apart.
+/// A parsed `DYNAMO.WITH` or `DYNAMO.TRACE` call.
 #[derive(Debug, Clone, Copy)]
 pub struct Prefixed<'a> {
-    /// What the prefix asks for.
+    /// The options for the wrapped command.
     pub quorum: Quorum,
-    /// The command behind the prefix, which is never another prefix.
+    /// The wrapped command, which cannot be another prefix command.
     pub inner: Call<'a>,
 }
 
@@ -58,7 +58,7 @@ impl<'a> Prefixed<'a> {
         })
     }
 
-    /// Parses any call; none unless it is a valid prefix before a valid command.
+    /// Returns `None` unless `call` is a valid prefix command that wraps a valid command.
     #[inline]
     pub fn of(call: &Call<'a>) -> Option<Prefixed<'a>> {
         let Handler::Prefix(options) = call.spec.run else {
@@ -68,7 +68,7 @@ impl<'a> Prefixed<'a> {
     }
 }
 
-/// The options of `DYNAMO.WITH`, and the position of the command behind them.
+/// Parses the options of `DYNAMO.WITH`, and returns them with the wrapped command's position.
 fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
     let mut rest = call.cursor(first(call));
     let quorum = take_quorum(&mut rest)?;
@@ -84,7 +84,7 @@ fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
     Ok((quorum, at))
 }
 
-/// The position of the command behind a prefix, whether or not that command exists.
+/// Returns the wrapped command's position, even if that command is unknown.
 pub fn inner_at(call: &Call) -> Option<usize> {
     let Handler::Prefix(options) = call.spec.run else {
         return None;
@@ -92,7 +92,7 @@ pub fn inner_at(call: &Call) -> Option<usize> {
     options(call).ok().map(|(_, at)| at)
 }
 
-/// The keys of the command that a prefix runs.
+/// Returns the positions of the wrapped command's keys.
 fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
     let Ok(spec) = resolve(args) else {
         return Vec::new();
@@ -111,7 +111,7 @@ mod tests {
     use crate::resp::inline;
 
     #[test]
-    fn a_prefix_says_how_the_command_behind_it_is_to_be_run() {
+    fn dynamo_with_parses_quorum_options_before_the_wrapped_command() {
         let split_of = |line: &str| {
             let args = inline::split(line.as_bytes()).unwrap();
             with(&Call {

@@ -10,28 +10,28 @@ use crate::commands::elements::name_of;
 use crate::model::Draft;
 use crate::resp::Reply;
 
-/// Redis' words for infinity less infinity.
+/// Redis' error for adding infinities of opposite sign.
 const NO_NUMBER: &str = "ERR resulting score is not a number (NaN)";
 
-/// What ZADD asks of a member before it writes its score.
+/// The options of `ZADD`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Conditions {
-    /// That it is not there.
+    /// Only add new members.
     nx: bool,
-    /// That it is there.
+    /// Only update existing members.
     xx: bool,
-    /// That its score grows, if it is there.
+    /// Update an existing member only if its score increases.
     gt: bool,
-    /// That its score shrinks, if it is there.
+    /// Update an existing member only if its score decreases.
     lt: bool,
-    /// Members that got another score are counted as well.
+    /// `CH`: the reply also counts members whose score changed.
     changed: bool,
-    /// Scores are to be added.
+    /// `INCR`: add to the score instead of replacing it.
     increment: bool,
 }
 
 impl Conditions {
-    /// Takes options off the front.
+    /// Consumes the leading options.
     pub fn parse(rest: &mut Cursor) -> Conditions {
         let mut asked = Conditions::default();
         loop {
@@ -91,7 +91,7 @@ impl Conditions {
         }
     }
 
-    /// Whether a member may get a score, given the one that it has.
+    /// Returns whether the options allow writing `score`, given the current score `now`.
     fn allow(self, now: Option<f64>, score: f64) -> bool {
         match now {
             None => !self.xx,
@@ -118,13 +118,13 @@ pub fn zadd(call: &Call, draft: &mut Draft) -> Answer {
     }
 }
 
-/// Writes scores; answers how many members are new, or have another score as well if that was asked for.
+/// Writes scores. Replies with the number of new members, plus the changed members with `CH`.
 pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Conditions) -> Answer {
     draft.begin(key, Kind::Zset)?;
     let mut added = 0;
     let mut changed = 0;
     for (score, member) in scored {
-        // An unchanged score is written anew too, so that a concurrent removal spares the member.
+        // Rewrite even an unchanged score, so that the member survives a concurrent removal.
         let before = draft.score_element(key, &name_of(member), |now| {
             asked.allow(now, *score).then_some(*score)
         })?;
@@ -150,7 +150,7 @@ pub fn added(call: &Call) -> &'static str {
 }
 
 pub fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
-    // Redis reads it as a ZADD with options, of which an argument is missing then.
+    // Redis parses `ZINCRBY` like `ZADD`, so an option name in place of the increment is a syntax error.
     if ["NX", "XX", "GT", "LT", "CH", "INCR"]
         .iter()
         .any(|option| call.arg(2).eq_ignore_ascii_case(option.as_bytes()))
@@ -165,7 +165,7 @@ fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Condition
     let (held, name) = (draft.begin(key, Kind::Zset)?, name_of(member));
     let now = super::members::score(draft, key, held, member)?;
     let sum = now.map_or(by, |now| now + by);
-    // Redis looks at the sum before it looks at whether that is wanted, but not where there is nothing to add to.
+    // Redis checks for NaN after `NX`, but before `GT` and `LT`.
     if sum.is_nan() && !asked.nx {
         return Err(NO_NUMBER.into());
     }

@@ -15,7 +15,7 @@ use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, name};
 use crate::resp::Reply;
 
-/// What becomes of the scores of a member that several have.
+/// How the scores of a member in several inputs are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Aggregate {
     Sum,
@@ -29,7 +29,7 @@ impl Aggregate {
     fn of(self, score: f64, more: f64) -> f64 {
         match self {
             Aggregate::Sum | Aggregate::Count => add(score, more),
-            // As Redis compares: what is no number is neither less nor more.
+            // Plain comparisons, as in Redis: NaN is neither less nor greater.
             Aggregate::Min => {
                 if more < score {
                     more
@@ -48,7 +48,7 @@ impl Aggregate {
     }
 }
 
-/// One of those that are put together.
+/// One source key of a union, intersection or difference.
 struct Input<'a> {
     key: &'a Bytes,
     held: Option<HeldKind>,
@@ -70,7 +70,7 @@ impl Input<'_> {
         }
     }
 
-    /// A member's score with the weight, if it is there.
+    /// Returns a member's weighted score, if the member exists.
     fn weighted(&self, reader: &mut impl KeyReader, name: &[u8]) -> Result<Option<f64>, Fault> {
         let (Some(held), now) = (self.held, reader.now()) else {
             return Ok(None);
@@ -96,7 +96,7 @@ impl Input<'_> {
     }
 }
 
-/// What is to be put together, and how.
+/// The parsed inputs and options of a union, intersection or difference.
 struct Asked<'a> {
     inputs: Vec<Input<'a>>,
     aggregate: Aggregate,
@@ -104,19 +104,19 @@ struct Asked<'a> {
     limit: u64,
 }
 
-/// Which options a command takes.
+/// The kind of result, which determines the options that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answers {
-    /// The members, perhaps with their scores.
+    /// Returns the members, optionally with scores.
     Members,
-    /// How many there are.
+    /// Returns the number of members.
     Count,
-    /// Nothing of them: they are written.
+    /// Stores the members in a key.
     Stored,
 }
 
 impl<'a> Asked<'a> {
-    /// `numkeys key [key ...]` at argument `at`, and what follows. As in Redis the keys are looked at before the options.
+    /// Parses `numkeys key [key ...]` at argument `at`, then the options. As in Redis, key types are checked before the options.
     fn parse(
         call: &Call<'a>,
         at: usize,
@@ -187,7 +187,7 @@ impl<'a> Asked<'a> {
         operation: Operation,
     ) -> Result<Vec<Scored>, CommandError> {
         if operation != Operation::Diff {
-            // The order in which scores are added up shows in their last digits.
+            // Sort the inputs by size as Redis does, because summation order affects rounding.
             self.inputs.sort_by_key(Input::count);
         }
         let mut found = match operation {
@@ -228,7 +228,7 @@ impl<'a> Asked<'a> {
             return Ok(found);
         };
         let mut from = Some(Bytes::new());
-        // A page at a time, so that a limit ends the reading.
+        // Read page by page, so that `LIMIT` can stop the scan early.
         while let Some(at) = from {
             let span = Span::new(&at, None);
             let (elements, next) = reader.page(first.key, held, span, PAGE)?;
@@ -296,7 +296,7 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
     }
 }
 
-/// What a key holds, if it is a set of either kind.
+/// Opens a set or sorted set. Fails for other types.
 fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
     let holds = reader.holds(key)?;
     match holds.kind() {
@@ -331,7 +331,7 @@ pub fn zintercard(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// What ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE write.
+/// Computes the members that `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE` stores.
 pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     let operation = match call.spec.name {
         "ZUNIONSTORE" => Operation::Union,

@@ -1,4 +1,4 @@
-//! Commands that wait for a member: what they do when there is one, and how they wait when there is none.
+//! Blocking sorted set commands: their handlers and wait conditions.
 
 use super::members::Scored;
 use super::pop::{Popping, pop};

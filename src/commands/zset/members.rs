@@ -1,4 +1,4 @@
-//! Members with their scores: one by its name, several in their order, and a whole sorted set in place of a key.
+//! Sorted set primitives: score lookup, ordered range reads, and replacing a whole set.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::model::score::to_value;
 use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
-/// The score of a member of what was opened.
+/// Returns the score of a sorted set member.
 pub fn score(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -26,26 +26,26 @@ pub fn score(
         .map(|element| score_of(&element, now)))
 }
 
-/// Rows in order, read when they are asked for.
+/// A lazy, ordered iterator over rows.
 type Elements = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
-/// Members that are asked for by their places.
+/// A range of the score index, with a direction, offset and limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RankWindow {
-    /// The first place that may be among them.
+    /// The inclusive lower bound in the score index.
     pub from: Bytes,
-    /// The first that is not; none: to the end.
+    /// The exclusive upper bound; `None` for unbounded.
     pub to: Option<Bytes>,
-    /// From the end.
+    /// Whether to read in descending order.
     pub back: bool,
-    /// How many are passed over.
+    /// The number of members to skip.
     pub skip: u64,
-    /// How many are wanted at most.
+    /// The maximum number of members to return.
     pub take: u64,
 }
 
 impl RankWindow {
-    /// So many from one end.
+    /// Selects the `take` lowest members, or the highest if `back` is set.
     pub fn end(back: bool, take: u64) -> RankWindow {
         RankWindow {
             from: Bytes::new(),
@@ -56,7 +56,7 @@ impl RankWindow {
         }
     }
 
-    /// The members, in the order that was asked for.
+    /// Returns the members in the requested order.
     pub fn read(
         mut self,
         reader: &mut impl KeyReader,
@@ -96,7 +96,7 @@ impl RankWindow {
         }
     }
 
-    /// The members as a reply; many of them are read while it is written.
+    /// Returns the members as a reply, which is streamed if large.
     pub fn show(self, view: &mut View, key: &[u8], held: HeldKind, with_scores: bool) -> Answer {
         let few = RankWindow {
             take: self.take.min(READ_AT_ONCE + 1),
@@ -131,18 +131,18 @@ impl RankWindow {
         Ok(Reply::Long(if is_whole {
             Long::new(shape, known * each as u64, items)
         } else {
-            // How many lie between two places is told by looking at them: to count all ranks for that could take longer.
+            // Count the range by scanning it, because computing all ranks could take longer.
             let counted = self.scroll(view, key, held)?;
             Long::counted(
                 shape,
-                // An error counts too, or the reply would end before it and pass for whole.
+                // Count errors too; otherwise the reply would end before the error and appear complete.
                 move || counted.count() as u64 * each as u64,
                 items,
             )
         }))
     }
 
-    /// The members' index rows as they are now, whatever is written while they are read.
+    /// Returns a snapshot iterator over the members' index rows.
     fn scroll(&self, view: &mut View, key: &[u8], held: HeldKind) -> Result<Elements, Fault> {
         let span = Span::new(&self.from, self.to.as_deref());
         let rows: Elements = if self.back {
@@ -152,13 +152,13 @@ impl RankWindow {
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
-        // An error is never skipped: it may stand for any number of rows.
+        // Never skip an error, because it may cover any number of unread rows.
         let wanted =
             move |(at, row): (usize, Result<_, Fault>)| (at >= skip || row.is_err()).then_some(row);
         Ok(Box::new(rows.enumerate().filter_map(wanted).take(take)))
     }
 
-    /// Goes to the first that is wanted by its rank, if there are many before it; says whether there is any.
+    /// Applies a large offset with a rank lookup instead of a scan. Returns false if the offset is past the range.
     fn jump(
         &mut self,
         reader: &mut impl KeyReader,
@@ -186,7 +186,7 @@ impl RankWindow {
         self.skip = 0;
         let within = place >= self.from && self.to.as_ref().is_none_or(|to| place < *to);
         if self.back {
-            // The place itself is among them.
+            // Append a zero byte, so that the exclusive bound includes this member.
             self.to = Some([&place[..], &[0]].concat().into());
         } else {
             self.from = place;
@@ -195,7 +195,7 @@ impl RankWindow {
     }
 }
 
-/// Puts a sorted set of these members in place of whatever a key holds; answers how many there are.
+/// Replaces the key's value with a sorted set. Replies with the number of members.
 pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Reply, Fault> {
     draft.remove(key)?;
     if !members.is_empty() {

@@ -1,6 +1,6 @@
-//! The sorted set family: a row for each member with its score, and an index row by which members are found in their order.
+//! Sorted set commands. Each member has a row with its score, and an index row ordered by score.
 //!
-//! A score is a value as ZADD writes it, and runs that ZINCRBY extends: see [`crate::causality::score`].
+//! A score consists of a base value from `ZADD` and mergeable increments from `ZINCRBY`: see [`crate::causality::score`].
 
 mod add;
 mod algebra;
@@ -118,7 +118,7 @@ fn zscan(call: &Call, view: &mut View) -> Answer {
         Kind::Zset,
         |element: &Element, now, is_small| {
             let Scored { member, score } = Scored::of(element, now);
-            // Redis prints the scores of large sorted sets in another way than everywhere else.
+            // Redis' `ZSCAN` prints the scores of large sorted sets with 17 digits, unlike other commands.
             let text = if is_small {
                 Bytes::copy_from_slice(format_f64(score).as_bytes())
             } else {

@@ -1,4 +1,4 @@
-//! Taking members from either end, and drawing them at random.
+//! Sorted set commands that pop members or select them at random.
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     })
 }
 
-/// Takes at most so many members from an end; none if the key is absent.
+/// Pops up to `count` members from one end. Returns `None` if the key does not exist.
 pub fn pop(
     draft: &mut Draft,
     key: &[u8],
@@ -53,14 +53,14 @@ pub fn pop(
     Ok(Some(popped))
 }
 
-/// What ZMPOP asks for.
+/// The parsed arguments of `ZMPOP`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Popping<'a> {
-    /// Of the first of these that is there.
+    /// Members are popped from the first key that exists.
     pub keys: &'a [Bytes],
-    /// From the end with the highest scores.
+    /// Whether to pop the highest scores.
     pub max: bool,
-    /// At most so many.
+    /// The maximum number of members to pop.
     pub count: u64,
 }
 
@@ -99,7 +99,7 @@ impl<'a> Popping<'a> {
         })
     }
 
-    /// Takes them; none if no key is there.
+    /// Pops from the first existing key. Returns `None` if no key exists.
     pub fn run(&self, draft: &mut Draft) -> Result<Option<Reply>, CommandError> {
         for key in self.keys {
             if let Some(popped) = pop(draft, key, self.max, self.count)? {

@@ -1,4 +1,4 @@
-//! Ranges of a sorted set: by rank, by score, by member where all have the same score; from either end, some passed over.
+//! Sorted set range queries by rank, score or lexical order, with optional reversal and `LIMIT`.
 
 use bytes::Bytes;
 
@@ -13,38 +13,36 @@ use crate::model::score::place_of;
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-/// By what members are asked for.
+/// The type of a range query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum By {
-    /// Their rank.
     Rank,
-    /// Their score.
     Score,
-    /// Themselves.
+    /// Lexical order (`BYLEX`).
     Member,
 }
 
-/// What is asked for.
+/// The bounds of a range query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Range {
-    /// From the first to the last rank, counted from the end if negative.
+    /// An inclusive range of ranks. Negative ranks count from the end.
     Rank(i64, i64),
-    /// From the first place to before the last.
+    /// A half-open range of scores, in their order-preserving integer encoding.
     Score(u64, u64),
-    /// Between members.
+    /// A lexical range.
     Member(RangeBound, RangeBound),
 }
 
-/// Where a range of members begins or ends.
+/// A bound of a lexical range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeBound {
-    /// Before all of them.
+    /// `-`: before all members.
     First,
-    /// Behind all of them.
+    /// `+`: after all members.
     Last,
-    /// At one, which is a part of the range.
+    /// `[member`: an inclusive bound.
     At(Bytes),
-    /// At one, which is not.
+    /// `(member`: an exclusive bound.
     Beyond(Bytes),
 }
 
@@ -59,7 +57,7 @@ impl RangeBound {
         }
     }
 
-    /// Whether a range that begins here has a member, as far as its beginning goes.
+    /// Returns whether `member` satisfies this bound as a lower bound.
     fn begins_before(&self, member: &[u8]) -> bool {
         match self {
             RangeBound::First => true,
@@ -69,7 +67,7 @@ impl RangeBound {
         }
     }
 
-    /// Whether a range that ends here has a member, as far as its end goes.
+    /// Returns whether `member` satisfies this bound as an upper bound.
     fn ends_behind(&self, member: &[u8]) -> bool {
         match self {
             RangeBound::First => false,
@@ -79,7 +77,7 @@ impl RangeBound {
         }
     }
 
-    /// The first place that is not before this edge, of members whose score has the place `at`.
+    /// Converts the bound to an index key of a half-open range, for members with the encoded score `at`.
     fn place(&self, at: u64, is_end: bool) -> Bytes {
         match self {
             RangeBound::First => place_at(at, b""),
@@ -92,7 +90,7 @@ impl RangeBound {
 }
 
 impl Range {
-    /// The range between two arguments, the lower one first.
+    /// Parses a range from its lower and upper bounds.
     pub fn parse(by: By, low: &Bytes, high: &Bytes) -> Result<Range, CommandError> {
         match by {
             By::Rank => Ok(Range::Rank(int(low)?, int(high)?)),
@@ -113,7 +111,7 @@ impl Range {
         }
     }
 
-    /// The members, those that `limit` (offset and count, negative for all) leaves of them.
+    /// Returns the members in the range. `limit` is (offset, count); a negative count means all.
     pub fn read(
         &self,
         reader: &mut impl KeyReader,
@@ -133,7 +131,7 @@ impl Range {
             .collect())
     }
 
-    /// The members as a window; none if they do not stand in the order in which they are asked for.
+    /// Converts the range to a window of the score index. Returns `None` for a lexical range over members with different scores.
     fn window(
         &self,
         reader: &mut impl KeyReader,
@@ -164,7 +162,7 @@ impl Range {
         })
     }
 
-    /// How many members there are.
+    /// Counts the members in the range.
     pub fn count(
         &self,
         reader: &mut impl KeyReader,
@@ -240,8 +238,7 @@ impl Range {
     }
 }
 
-/// How many are passed over and how many are taken, of an offset and a count: a negative offset passes over all there is, a
-/// negative count takes all.
+/// Converts `LIMIT offset count` to (skip, take). A negative offset skips everything, and a negative count takes everything.
 fn left_of((offset, count): (i64, i64)) -> (u64, u64) {
     (
         u64::try_from(offset).unwrap_or(u64::MAX),
@@ -263,7 +260,7 @@ fn ranks(first: i64, last: i64, count: u64) -> Option<(u64, u64)> {
     (first <= last).then(|| (first as u64, (last - first + 1) as u64))
 }
 
-/// A score and whether it is left out.
+/// Parses a score bound, and returns whether it is exclusive.
 fn score_edge(arg: &Bytes) -> Option<(f64, bool)> {
     match arg.as_ref() {
         [b'(', rest @ ..] => parse_loose_f64(rest).map(|score| (score, true)),
@@ -271,7 +268,7 @@ fn score_edge(arg: &Bytes) -> Option<(f64, bool)> {
     }
 }
 
-/// What ZRANGE and its relatives ask for.
+/// The parsed arguments of `ZRANGE` and related commands.
 pub struct Asked {
     range: Range,
     back: bool,
@@ -434,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranks_are_counted_from_either_end_and_cut_to_what_is_there() {
+    fn rank_ranges_accept_negative_indexes_and_are_clamped() {
         for (first, last, count, expected) in [
             (0, -1, 5, Some((0, 5))),
             (-2, 100, 5, Some((3, 2))),
@@ -453,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn the_edges_of_scores_are_places() {
+    fn score_bounds_parse_to_half_open_index_ranges() {
         let range = |low: &'static str, high: &'static str| {
             Range::parse(By::Score, &low.into(), &high.into())
         };

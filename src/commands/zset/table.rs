@@ -1,4 +1,4 @@
-//! The family's table.
+//! The declarations of the sorted set commands.
 
 use super::{
     add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
@@ -10,7 +10,6 @@ use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::commands::core::syntax::ArgumentKind;
 
-/// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)
         .doc("Adds members to a sorted set, or gives them other scores.", "1.2.0", FOR_EACH)

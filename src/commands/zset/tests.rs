@@ -1,4 +1,4 @@
-//! Ranges that are read while they are written: the same as those that are read at once.
+//! Checks that streamed and buffered range replies are identical.
 
 use bytes::BytesMut;
 
@@ -6,14 +6,14 @@ use crate::commands::elements::READ_AT_ONCE;
 use crate::commands::harness::TestReplica;
 use crate::resp::{Protocol, Reply, encode};
 
-/// More than are read at once; several have one score.
+/// Enough members to force a streamed reply. Several share each score.
 const MEMBERS: i64 = 5 * READ_AT_ONCE as i64;
 
 fn score_of(member: i64) -> i64 {
     member / 3
 }
 
-/// What Redis would answer, of these members in order.
+/// Builds Redis' reply for these members, in this order.
 fn expected(members: &[i64], with_scores: bool) -> Reply {
     let name = |member: &i64| Reply::bulk(format!("m{member:03}"));
     if with_scores {
@@ -29,7 +29,7 @@ fn expected(members: &[i64], with_scores: bool) -> Reply {
 }
 
 #[test]
-fn ranges_of_any_length_are_written_alike() {
+fn streamed_and_buffered_range_replies_have_the_same_format() {
     let mut replica = TestReplica::new(1);
     (0..MEMBERS)
         .for_each(|member| drop(replica.run(&format!("ZADD z {} m{member:03}", score_of(member)))));

@@ -1,18 +1,18 @@
-//! Collections in a draft: elements put, counted up and removed one by one, and whole collections ended at once.
+//! Collection writes in a draft: setting, incrementing and removing elements, and deleting whole collections.
 //!
-//! What adds begins with [`Draft::begin`], which refuses a key of another kind and sweeps away what is left of one that
-//! has expired. What removes needs nothing else: an empty collection is absent.
+//! A command that adds elements first calls [`Draft::begin`], which rejects a key of another type and deletes expired data. A
+//! command that removes elements needs no cleanup, because an empty collection counts as absent.
 //!
 //! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so
 //! replication, hints and repair need nothing special for it. Only a later `RangeTombstone`, which includes it, or
 //! `replication::clears` supersedes it; no SET, PUT or withdrawal does. Key summaries remember it until the hidden rows
 //! are purged. Counter tombstones outlive the deletion; a key that holds nothing else is absent.
 //!
-//! Adding an element that exists still makes a new dot. Otherwise a concurrent removal would take it, against
-//! promise 3 (no lost writes).
+//! Adding an existing element still creates a new version. Otherwise a concurrent removal would delete it, violating promise 3
+//! (no lost writes).
 //!
-//! Of two kinds under one key, plain commands see the one with the higher number. Choosing by stamp would need a
-//! version in the head row that every creation writes and every removal races with.
+//! If concurrent writes leave two types under one key, ordinary commands see the one with the higher `Kind` number. Choosing by
+//! timestamp would need a version in the head row that every creation writes and every removal races with.
 
 use super::*;
 use crate::base::kind::Tag;
@@ -24,16 +24,16 @@ use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 pub const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
-    /// What `key` is to plain commands; none when it is absent.
+    /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
     pub fn kind(&mut self, key: &[u8]) -> Result<Option<Kind>, Fault> {
         Ok(self.holds(key)?.kind())
     }
 
-    /// Makes `key` ready to take elements of `kind`, or a string: what is left of one that has expired goes. Answers what
-    /// there is of `kind`; none when the key is absent.
+    /// Prepares `key` for a write of type `kind`, deleting any expired data. Returns the key's type and size, or `None` if the
+    /// key does not exist.
     ///
     /// # Errors
-    /// [`Fault::WrongKind`] when plain commands find another kind there.
+    /// [`Fault::WrongKind`] if the key holds another type.
     pub fn begin(&mut self, key: &[u8], kind: Kind) -> Result<Option<HeldKind>, Fault> {
         let held = match kind {
             Kind::Text => self.holds(key).and_then(|holds| match holds.kind() {
@@ -54,7 +54,7 @@ impl Draft<'_> {
         Ok(held)
     }
 
-    /// Writes an element in place of what it was; says whether it is new.
+    /// Inserts or overwrites an element, and returns whether it is new.
     pub fn put_element(
         &mut self,
         key: &[u8],
@@ -63,7 +63,7 @@ impl Draft<'_> {
         data: Bytes,
         ttl: Ttl,
     ) -> Result<bool, Fault> {
-        // A place takes bytes in the row, so it is kept only where readers see it.
+        // Recording the insertion order costs bytes per row, so only small hashes and sets, whose replies show it, record it.
         let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
             let head_at = self.editor().locate(key)?;
             part_of(&mut self.rows.touch(head_at).parts, kind).count <= order::MOST
@@ -78,7 +78,7 @@ impl Draft<'_> {
         })
     }
 
-    /// Writes what a command made of an element's value, as HINCRBYFLOAT does: see [`Draft::amend`].
+    /// Replaces the element value that the command read, as HINCRBYFLOAT does: see [`Draft::amend`].
     pub fn amend_element(
         &mut self,
         key: &[u8],
@@ -90,8 +90,7 @@ impl Draft<'_> {
             .change(key, kind.tag(), name, |edit| edit.amend(data.into()))
     }
 
-    /// Removes an element; says whether it was there. A key that is left with nothing is absent, and owes its deadline
-    /// nothing.
+    /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().locate(key)?;
         let row = RowKey::element(&self.rows.at(head_at).key, kind.tag(), name);
@@ -101,7 +100,7 @@ impl Draft<'_> {
         self.remove_located(key, kind, (head_at, row))
     }
 
-    /// Removes an element of what was opened, as it was found on a page: it is not looked for again.
+    /// Removes an element that a scan returned, without looking it up again.
     pub fn remove_found(
         &mut self,
         key: &[u8],
@@ -110,7 +109,7 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         let head_at = self.editor().locate(key)?;
         let row = RowKey::element(&self.rows.at(head_at).key, held.kind.tag(), &element.name);
-        // A page is without what has ended with the key.
+        // Reuse the scanned cell, unless the scan filtered out versions that expired with the key.
         if held.hidden_until.is_none() && self.rows.place_of(&row).is_none() {
             self.rows.place(row.clone(), element.cell.clone());
         }
@@ -136,7 +135,7 @@ impl Draft<'_> {
         Ok(removed)
     }
 
-    /// Writes another row of a collection than an element's, in place of what it was.
+    /// Inserts or overwrites a metadata row of a collection, such as a stream's consumer group.
     pub fn put_beside(
         &mut self,
         key: &[u8],
@@ -155,8 +154,8 @@ impl Draft<'_> {
             .change(key, tag, name, |edit| edit.clear_out())
     }
 
-    /// Adds `by` to the integer that an element is (0 if it is absent) and answers the sum. Concurrent increments
-    /// elsewhere all count.
+    /// Adds `by` to an element's integer value (0 if absent), and returns the sum. Concurrent increments on other nodes are
+    /// preserved.
     pub fn increment_element(
         &mut self,
         key: &[u8],
@@ -168,7 +167,7 @@ impl Draft<'_> {
             .change(key, kind.tag(), name, |edit| edit.increment(by))?
     }
 
-    /// Gives an element a deadline of its own, or takes it away; says whether the element is there.
+    /// Sets or removes an element's own deadline, and returns whether the element exists.
     pub fn expire_element(
         &mut self,
         key: &[u8],
@@ -185,13 +184,13 @@ impl Draft<'_> {
         })
     }
 
-    /// Moves all that is to be seen of `key` to another name, in place of all that is there.
+    /// Moves the visible content of `key` to `new`, overwriting the destination.
     pub fn rename(&mut self, key: &[u8], new: &[u8]) -> Result<(), Fault> {
         self.copy(key, (self.db(), new))?;
         self.remove(key).map(drop)
     }
 
-    /// Copies all that is to be seen of `key` to another key, in place of all that is there.
+    /// Copies the visible content of `key` to `new` in `db`, overwriting the destination.
     pub fn copy(&mut self, key: &[u8], (db, new): (Db, &[u8])) -> Result<(), Fault> {
         let (holds, image) = (self.holds(key)?, self.image(key)?);
         self.in_database(db, |draft| {
@@ -213,7 +212,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Gives collections that are being copied in the deadline of their source.
+    /// Sets the deadline of a copied collection to that of its source.
     pub fn end_at(&mut self, key: &[u8], beside_text: bool, ends: Deadline) -> Result<(), Fault> {
         let Some(ms) = ends.ms() else { return Ok(()) };
         let generations = if beside_text {
@@ -228,7 +227,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Removes what of an element `dots` name; the rest stay as siblings.
+    /// Removes the element's versions in `context`, or replaces them with `put`. Other versions remain as siblings.
     pub fn resolve_element(
         &mut self,
         key: &[u8],
@@ -246,7 +245,7 @@ impl Draft<'_> {
         self.end_if_empty(key, kind)
     }
 
-    /// Ends all collections under `key`, for something that takes their place; answers the time to live of that.
+    /// Deletes all collections under `key` before it is overwritten, and returns the time to live for the new value.
     pub(super) fn end_collections(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
         let carried = match ttl {
             Ttl::Keep => {
@@ -263,7 +262,7 @@ impl Draft<'_> {
         Ok(carried)
     }
 
-    /// Removes all that a key with collections holds; says whether there was anything to be seen.
+    /// Deletes a key that has collections, and returns whether it existed.
     pub(super) fn remove_all(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let there = self.kind(key)?.is_some();
         if there {
@@ -273,7 +272,7 @@ impl Draft<'_> {
         Ok(there)
     }
 
-    /// Gives such a key a deadline.
+    /// Sets the deadline of a key that has collections, and returns whether it exists.
     pub(super) fn expire_all(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         let KeyContents { text, parts, .. } = self.holds(key)?;
         let mut latest = None;
@@ -287,7 +286,7 @@ impl Draft<'_> {
         Ok(true)
     }
 
-    /// Removes what has expired of such a key: all of it, or at `most` so many elements that had deadlines of their own.
+    /// Deletes an expired collection, or up to `most` elements whose own deadlines have passed.
     pub(super) fn reap_collections(
         &mut self,
         key: &[u8],
@@ -316,7 +315,7 @@ impl Draft<'_> {
         Ok(reaped > 0)
     }
 
-    /// Removes elements that have ended, some of them.
+    /// Deletes a batch of expired elements, and returns their number.
     fn reap_elements(
         &mut self,
         key: &[u8],
@@ -359,7 +358,7 @@ impl Draft<'_> {
                         .change(key, held.kind.tag(), &name, |edit| edit.clear_out())?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
-                    // Index rows stand for what is hidden as well, until a change takes that out.
+                    // An empty change removes the element's expired versions, which its index row still reflects.
                     self.editor().change(key, held.kind.tag(), &name, |_| ())?;
                     reaped += 1;
                 }
@@ -372,7 +371,8 @@ impl Draft<'_> {
         Ok(reaped)
     }
 
-    /// Removes of one kind under `key` what `context` names, whatever else is there; says whether any of it is left.
+    /// Removes the versions of type `kind` that `context` covers, leaving other types under `key`. Returns whether data of that
+    /// type remains.
     pub fn remove_kind(
         &mut self,
         key: &[u8],
@@ -381,7 +381,7 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         self.check_issued(key, context)?;
         if kind == Kind::Text {
-            // What ends the key may be about its collections as well.
+            // Keep the expiry versions, because they may also apply to the key's collections.
             let mut named = context.clone();
             let ends = |version: &&Version| matches!(version.payload, Payload::Expiry(_));
             let ends: Vec<Dot> = self
@@ -403,7 +403,7 @@ impl Draft<'_> {
         Ok(self.holds(key)?.part(kind).is_some())
     }
 
-    /// Takes a key's deadline away when nothing is left that it could end.
+    /// Removes a key's deadline if the key has become empty.
     fn end_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
         let touched = self.rows.collections_of(&self.head_row(key));
         let there = touched.is_some_and(|Collections { parts, .. }| {
@@ -419,7 +419,7 @@ impl Draft<'_> {
 }
 
 impl Row {
-    /// A `cell` of this row, with the key summary of these `collections`, or else the stored one.
+    /// Returns `cell` with the key summary from `collections`, or with the stored summary if that is `None`.
     pub(super) fn summarized(
         &self,
         cell: &Arc<Cell>,
@@ -432,7 +432,7 @@ impl Row {
         with_summary(cell, changed.or_else(|| self.before.summary().cloned()))
     }
 
-    /// Its cell, with an up-to-date key summary.
+    /// Returns the row's cell with an up-to-date key summary.
     pub(super) fn current(&self) -> Arc<Cell> {
         self.summarized(&self.cell, self.collections.as_deref())
     }

@@ -1,4 +1,4 @@
-//! Deleting the expired keys and fields that a draft has met. See rule 10 (expiry).
+//! Deletes the expired keys and fields that a draft has accessed. See rule 10 (expiry).
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use crate::model::key_reader::{has_ended, has_expired_part};
 use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
-    /// The head rows of the keys that it has used, and of which something has expired.
+    /// Returns the head row keys of the accessed keys that hold expired data.
     pub fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
         let expired = self.rows.iter().filter(|row| {
             has_expired_part(&row.before, self.now())
@@ -20,7 +20,7 @@ impl Draft<'_> {
         expired.map(|row| row.key.clone()).collect()
     }
 
-    /// Removes all that has expired of one of those keys.
+    /// Deletes all expired data of a key returned by [`Draft::expired_keys`].
     pub fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
@@ -33,7 +33,7 @@ impl Draft<'_> {
         })
     }
 
-    /// How many of the written keys had expired without being reaped yet.
+    /// Counts the written keys that had expired but were not deleted yet.
     pub fn outlived(&self) -> usize {
         let changed = self.rows.iter().filter(|row| row.is_changed());
         changed

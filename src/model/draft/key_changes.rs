@@ -1,7 +1,7 @@
-//! A draft's rows of one key in their order, to be laid over the stored ones.
+//! A sorted overlay of a draft's changes to one key, which scans merge with the stored rows.
 //!
-//! A transaction may change a key a hundred thousand times and read it in between, so no read may cost what all changes
-//! before it do. The order is built by the first read in order after a change, and later reads only bring it up to date.
+//! A transaction may change a key a hundred thousand times with reads in between, so a read must not cost time proportional to
+//! all earlier changes. The first scan after a change builds the overlay, and later scans update it incrementally.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl RowRange {
         self.from >= self.to
     }
 
-    /// The part that is read before `bound`, and the part after it.
+    /// Splits the range at `bound`, and returns the two parts in scan order.
     fn split_at(&self, bound: &Bytes) -> (RowRange, RowRange) {
         let lower = RowRange::new(&self.from, bound, self.descends);
         let upper = RowRange::new(bound, &self.to, self.descends);
@@ -49,12 +49,12 @@ impl RowRange {
         }
     }
 
-    /// The part that is read before `bound`; all without one.
+    /// Returns the part of the range that is scanned before `bound`, or the whole range for `None`.
     fn until(&self, bound: Option<&Bytes>) -> RowRange {
         bound.map_or_else(|| self.clone(), |bound| self.split_at(bound).0)
     }
 
-    /// The bound from which `row` is read first.
+    /// Returns the bound at which a scan must resume to read `row` first.
     fn bound_before(&self, row: &Bytes) -> Bytes {
         if self.descends {
             after(row)
@@ -74,7 +74,8 @@ impl RowRange {
     }
 }
 
-/// All but the head row of one key. Index rows are stored only by the apply path; here they follow from their elements.
+/// The draft's changes to one key's rows, except the head row. Index rows are not stored until commit, so they are derived from
+/// the elements here.
 #[derive(Default)]
 pub(super) struct KeyChanges {
     /// Positions of the draft's rows that were loaded or changed since the last update.
@@ -83,16 +84,16 @@ pub(super) struct KeyChanges {
     rows: BTreeMap<Bytes, Arc<Cell>>,
     /// Stored rows that the draft's rows replace, and whether each counts in ranks.
     replaced: BTreeMap<Bytes, bool>,
-    /// Disjoint ranges in which every stored row is replaced. A pop skips the earlier pops by them.
+    /// Disjoint ranges in which the draft has replaced every stored row. They let a pop skip the rows already popped.
     gaps: BTreeMap<Bytes, Bytes>,
-    /// By [kin](RowKey::kin), where a rank was asked for.
+    /// Rank adjustments for each [row prefix](RowKey::kin), built on the first rank query.
     moves: BTreeMap<Bytes, Moves>,
 }
 
 impl KeyChanges {
-    /// Takes in the stale ones of a draft's rows.
+    /// Updates the overlay from the draft's rows that are marked stale.
     pub fn update(&mut self, head: &Bytes, rows: &[Row]) {
-        // Sorting them all again is then cheaper than inserting each.
+        // With many stale rows, rebuilding the rank adjustments is cheaper than updating them.
         if self.stale.len() > FEW + self.rows.len() / 8 {
             self.moves.clear();
         }
@@ -142,7 +143,7 @@ impl KeyChanges {
         self.moves.get_mut(RowKey::kin(row)?)
     }
 
-    /// How the draft changes the ranks among the kin of `row`.
+    /// Returns the draft's rank adjustments for the rows with the same key and tag as `row`.
     pub fn moves(&mut self, row: &Bytes) -> &Moves {
         let (first, end) = RowKey::kin_of(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
@@ -157,12 +158,12 @@ impl KeyChanges {
         })
     }
 
-    /// The keys of the draft's rows that are not empty.
+    /// Returns the keys of the draft's non-empty rows.
     pub fn row_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.rows.keys()
     }
 
-    /// The first `limit` of the draft's rows in a range.
+    /// Returns the first `limit` of the draft's rows in `range`.
     pub fn own_rows(&self, range: &RowRange, limit: usize) -> Vec<(Bytes, Arc<Cell>)> {
         if range.is_empty() {
             return Vec::new();
@@ -188,7 +189,7 @@ impl KeyChanges {
         (rows, cut.or(next))
     }
 
-    /// Stored rows of a range that are not replaced: at least `limit`, if there are so many.
+    /// Reads stored rows in `range` that the draft has not replaced, until it has at least `limit` or the range ends.
     pub fn stored_page(
         &mut self,
         source: &mut dyn RowSource,
@@ -199,7 +200,8 @@ impl KeyChanges {
         loop {
             let (mut page, next) = self.after_gap(&rest).read(source, size)?;
             page.retain(|(row, _)| !self.replaced.contains_key(row));
-            // Few replaced rows are cheaper to pass than to skip: the ends of a collection are cached.
+            // With few replaced rows, scanning them is cheaper than seeking past them, because the ends of a collection are
+            // cached.
             if self.replaced.len() > FEW {
                 let found = page.first().map(|(row, _)| rest.bound_before(row));
                 self.note_gap(rest.until(found.as_ref().or(next.as_ref())));
@@ -213,7 +215,7 @@ impl KeyChanges {
         }
     }
 
-    /// Merges `own` rows of a range into the stored ones, as those are read.
+    /// Lazily merges the draft's `own` rows into an iterator over stored rows.
     pub fn scroll(
         &self,
         stored: CellScroll,
@@ -234,7 +236,7 @@ impl KeyChanges {
         }))
     }
 
-    /// A range without the gap in which it begins.
+    /// Advances the start of `range` past stored rows that are all known to be replaced.
     fn after_gap(&self, range: &RowRange) -> RowRange {
         let start = if range.descends {
             &range.to

@@ -1,4 +1,4 @@
-//! Reading rows as a draft has them: what is stored, with the [`KeyChanges`] of the draft laid over it.
+//! Reads within a draft: the stored rows, overlaid with the draft's [`KeyChanges`].
 
 use std::ops::Range;
 
@@ -39,7 +39,7 @@ impl Draft<'_> {
         Ok((rows, next))
     }
 
-    /// The rows of a range as they are now. The stored ones are read only when they are asked for.
+    /// Returns an iterator over a snapshot of `range`. Stored rows are read lazily.
     pub(super) fn scroll_range(&mut self, range: &RowRange) -> Result<CellScroll, Fault> {
         self.has_read = true;
         let RowRange { from, to, descends } = range;
@@ -58,7 +58,7 @@ impl Draft<'_> {
         Ok(self.rows.changes_of(from).scroll(stored, own, *descends))
     }
 
-    /// Reads what the draft has, as a command that changes nothing does.
+    /// Runs `read` on a read-only view that includes the draft's changes.
     pub fn read<T>(&mut self, read: impl FnOnce(&mut View) -> T) -> T {
         self.has_read = true;
         let (sealer, db) = (self.sealer, self.scope.context().region.db);
@@ -151,7 +151,7 @@ impl KeyReader for Draft<'_> {
     }
 }
 
-/// Heads as the draft has them.
+/// Reads rows with the draft's uncommitted changes applied.
 impl RowSource for Draft<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let at = self.editor().locate_row(row.clone())?;

@@ -1,4 +1,4 @@
-//! The regions of a draft: one, or all that its source of rows lets it enter. Each region counts its own dots.
+//! Drafts that span several regions. Each region has its own dot counter.
 
 use std::collections::btree_map::Entry;
 
@@ -6,13 +6,13 @@ use super::*;
 
 /// The state of a draft that is not confined to one region.
 struct AnyRegion {
-    /// Of each region from which a row was loaded.
+    /// The context of each region from which a row was loaded.
     contexts: BTreeMap<Region, DraftContext>,
     /// Databases below this number may be selected.
     databases: u16,
 }
 
-/// The rows that a draft changed in one region, and the last counter that it gave there.
+/// The rows that a draft changed in one region, and the last dot counter that it issued there.
 pub type RegionChanges = (SmallVec<[Changed; 1]>, u64);
 
 /// The regions and databases that a draft may use, and the dot counter of each region.
@@ -50,28 +50,27 @@ impl DraftScope {
         Dot::new(self.context.actor, self.context.counter)
     }
 
-    /// The actor that issues the draft's dots.
     pub fn actor(&self) -> ActorId {
         self.context.actor
     }
 
-    /// Whether every key of its database is within its reach.
+    /// Returns whether the draft can access every key of its database.
     pub fn covers_all(&self) -> bool {
         self.any_region.is_some()
     }
 
-    /// Whether a key of its database is within its reach.
+    /// Returns whether the draft can access `key`.
     pub fn covers(&self, key: &[u8]) -> bool {
         self.covers_all() || self.context.partitions.of_key(key) == self.context.region.partition
     }
 
-    /// Whether it may select a database.
+    /// Returns whether the draft may select `db`.
     pub fn reaches(&self, db: Db) -> bool {
         let databases = self.any_region.as_ref().map_or(0, |any| any.databases);
         db == self.context.region.db || u16::from(db.0) < databases
     }
 
-    /// Enters the region of a row that is about to be loaded.
+    /// Locks the region of a row that is about to be loaded.
     #[inline]
     pub(super) fn enter_region_of(
         &mut self,
@@ -89,8 +88,8 @@ impl DraftScope {
 }
 
 impl Draft<'_> {
-    /// Lets a new draft use any key of its database, and of the first `databases` ones. Its source must
-    /// [enter](RowSource::enter) their regions.
+    /// Allows a new draft to access any key in its own database or in databases `0..databases`. The row source must implement
+    /// [`RowSource::enter`].
     pub fn in_any_region(mut self, databases: u16) -> Self {
         let contexts = BTreeMap::new();
         self.scope.any_region = Some(AnyRegion {
@@ -121,7 +120,7 @@ impl Draft<'_> {
         done
     }
 
-    /// Like [`RowSource::keys_of`], with the keys that the draft has used. Some may be absent, or be named twice.
+    /// Like [`RowSource::keys_of`], plus the keys that the draft has accessed. The result may contain absent keys and duplicates.
     pub fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         let stored = self.row_source.keys_of(db, most)?;
         let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));
@@ -130,7 +129,7 @@ impl Draft<'_> {
         Ok(stored.map(|stored| stored.into_iter().chain(own).collect()))
     }
 
-    /// The regions that are locked for it, in the order in which they were.
+    /// Returns the regions locked for this draft, in locking order.
     pub fn regions(&self) -> &[Region] {
         if self.scope.covers_all() {
             self.row_source.entered()

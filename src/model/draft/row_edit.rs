@@ -30,7 +30,7 @@ impl Edit<'_> {
         );
     }
 
-    /// Overwrites a row that is there, which keeps its place in the order of insertion.
+    /// Overwrites an existing element, preserving its position in insertion order.
     pub(super) fn set_in_place(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
         let generation = order::generation_in_place(&self.row.cell, next);
@@ -54,7 +54,7 @@ impl Edit<'_> {
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
             Payload::Share(_) | Payload::CounterTombstone(_) => true,
         });
-        // It goes on being what a reader sees, however far ahead the clock was that wrote what it replaces.
+        // The new value must still win among its siblings, even if the replaced value came from a clock that was ahead.
         stamp = stamp.next().max(self.context.moment.stamp);
         stamp = until.ms().map_or(stamp, |ms| stamp.min(Stamp::last_in(ms)));
         self.write_at(
@@ -80,7 +80,7 @@ impl Edit<'_> {
         Ok(sum)
     }
 
-    /// Gives what is there a deadline. `collections` are those beside, if there are any: when they were last written.
+    /// Sets the deadline of the visible values. `collections` is the last write time of the key's collections, if it has any.
     pub(super) fn expire(&mut self, deadline: Deadline, collections: Option<u64>) {
         let values = self
             .visible()
@@ -92,7 +92,7 @@ impl Edit<'_> {
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE);
         }
-        // The versions that it saw precede it, whatever their writers' clocks said.
+        // The deadline must cover all existing versions, even if their writers' clocks were ahead.
         let stamps = self
             .row
             .cell
@@ -109,10 +109,10 @@ impl Edit<'_> {
         }));
     }
 
-    /// Writes an image in place of all that is there.
+    /// Replaces the row's content with the values in `image`.
     pub(super) fn put_image(&mut self, image: &Image) {
         let seen = self.replace(|_| true);
-        // The winner is written last: of equal stamps the higher dot wins.
+        // Write the winning value last, because the higher dot wins among equal timestamps.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
             let value = Value {
                 data: data.clone().into(),
@@ -124,7 +124,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Writes a value in place of exactly what a client has seen.
+    /// Writes a value that supersedes exactly the versions that the client has read.
     pub(super) fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
         self.supersede_named(context);
         let seen = self.still_needed(context.seen.clone());
@@ -146,8 +146,8 @@ impl Edit<'_> {
         self.write_until(Deadline::Never, payload);
     }
 
-    /// Writes a version that is to end at `deadline`, which has not passed. Stamps may run ahead of the wall clock; one
-    /// beyond the deadline would say that the write fell after it, and nothing would ever hide it.
+    /// Writes a version that expires at the future `deadline`. Its stamp is capped at the deadline: stamps can run ahead of the
+    /// wall clock, and a version stamped after its deadline would never expire.
     pub(super) fn write_until(&mut self, deadline: Deadline, payload: Payload) {
         let latest = deadline
             .min(self.key_ends)
@@ -167,7 +167,7 @@ impl Edit<'_> {
         });
     }
 
-    /// The value that a reader sees and its stamp, where there are others beside it.
+    /// Returns the dot and stamp of the winning value, if the row has several concurrent values.
     fn winner_among_siblings(&self) -> Option<(Dot, Stamp)> {
         let visible = self.visible()?;
         let winner = visible
@@ -176,16 +176,17 @@ impl Edit<'_> {
         (visible.values().count() > 1).then_some(winner)
     }
 
-    /// Takes out what `replaced` names, which is every value, share and counter tombstone; answers what its successor must remember.
+    /// Supersedes the versions that match `replaced`, which must include all values, counter shares and counter tombstones.
+    /// Returns the counter sums that the new version must record.
     fn replace(&mut self, replaced: impl Fn(&Version) -> bool) -> Seen {
         let seen = seen_by_replacing(self.row.cell.versions().iter());
         self.row.supersede(replaced);
         self.still_needed(seen)
     }
 
-    /// Without the shares of this actor that are no longer live: nobody else extends them, and every dot of theirs is in this
-    /// clock, so wherever one is left, merging takes it away. Only others' shares may have gone on unseen, and those of a
-    /// former life, which may have known more than is left of it here.
+    /// Drops the records of this actor's own superseded counter shares. No other actor extends them and the local clock has all
+    /// their dots, so merging removes any remaining copy. Keeps the records of other actors' shares and of shares from before a
+    /// data loss, which may have unseen increments.
     pub(super) fn still_needed(&self, mut seen: Seen) -> Seen {
         let live = |share: Dot| {
             self.row
@@ -200,13 +201,13 @@ impl Edit<'_> {
         seen
     }
 
-    /// Replaces everything by nothing: but for the counter tombstone that others' counter shares leave.
+    /// Deletes the row's content, leaving a counter tombstone if other actors have incremented it.
     pub(super) fn clear_out(&mut self) {
         let seen = self.replace(|_| true);
         self.leave_counter_tombstone(seen);
     }
 
-    /// Remembers the sums of shares that had been removed and went on.
+    /// Writes a counter tombstone for the shares in `seen` that were incremented concurrently with their deletion.
     pub(super) fn take_off(&mut self, seen: &Seen) {
         let versions = self.row.cell.versions();
         let mut torn = seen.clone();
@@ -228,8 +229,8 @@ impl Edit<'_> {
         }
     }
 
-    /// What a write that keeps the time to live carries on: own deadline, generation, and whether the expiry versions
-    /// of the row stay.
+    /// Returns the state that a TTL-preserving write inherits: the deadline, the generation, and whether the row's expiry
+    /// versions are kept.
     fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
         let Some(visible) = self.visible() else {
             return (Deadline::Never, None, false);
@@ -240,18 +241,18 @@ impl Edit<'_> {
                 Some(expiry::generation(version, value)),
                 true,
             ),
-            // A counter without a base has no generation: its deadline moves into the value.
+            // The counter has no base value for an expiry version to refer to, so the new value stores the deadline itself.
             None => (visible.deadline(), None, false),
         }
     }
 
-    /// When the key, which is there, ends.
+    /// Returns the expiry of the row's visible value.
     pub(super) fn deadline(&self) -> Deadline {
         self.visible()
             .map_or(Deadline::Never, |visible| visible.deadline())
     }
 
-    /// Adds `by` to this actor's live share, or begins one.
+    /// Adds `by` to this actor's share of the counter, starting a new share if necessary.
     fn extend_share(&mut self, by: i64) {
         let until = expiry::of_key(self.row.cell.versions());
         let (first, sum) = self.take_share().unzip();
@@ -264,7 +265,7 @@ impl Edit<'_> {
         );
     }
 
-    /// Takes out this actor's live share, if there is one, for it to be extended: its name and its sum.
+    /// Supersedes this actor's live counter share, if any, and returns its id and sum for the next increment.
     pub(super) fn take_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
         let shares = self
@@ -274,7 +275,7 @@ impl Edit<'_> {
             .iter()
             .filter(|version| version.dot.actor == actor)
             .filter_map(share_of);
-        // Ascending by dot: the last is the latest.
+        // Versions are sorted by dot, so the last share is the newest.
         let own = shares
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
             .last();
@@ -285,7 +286,7 @@ impl Edit<'_> {
         Some((name, sum))
     }
 
-    /// Replaces exactly what a client has seen, also what has not arrived here yet.
+    /// Supersedes exactly the versions that the client has read, including those that this replica has not received yet.
     fn supersede_named(&mut self, context: &Context) {
         self.row
             .supersede(|version| context.dots.contains(&version.dot));
@@ -293,7 +294,7 @@ impl Edit<'_> {
     }
 
     pub(super) fn withdraw(&mut self, change: &RowChange) {
-        // What a clearing hid may be gone from the store: it cannot be brought back.
+        // A range tombstone cannot be undone, because the rows that it hid may already be purged.
         let stays = |version: &Version| {
             share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
         };

@@ -5,7 +5,7 @@ use crate::causality::score::{ScoreReached, beside};
 use crate::model::score::{kept, to_value};
 
 impl Draft<'_> {
-    /// Writes what `decide` makes of a member's score, if it makes anything of it; answers the score before.
+    /// Passes a member's score to `decide` and writes the result, if any. Returns the previous score.
     pub fn score_element(
         &mut self,
         key: &[u8],
@@ -21,8 +21,8 @@ impl Draft<'_> {
         })
     }
 
-    /// Adds `by` to a member's score (of one that is absent it is the score) and answers the sum; none where there is none,
-    /// of opposite infinities. Concurrent increments elsewhere all count.
+    /// Adds `by` to a member's score (0 if absent), and returns the sum, or `None` if that is NaN. Concurrent increments on other
+    /// nodes are preserved.
     pub fn raise_element(
         &mut self,
         key: &[u8],

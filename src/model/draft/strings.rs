@@ -1,4 +1,4 @@
-//! Strings in a draft that are read or written in part.
+//! Partial reads and writes of strings in a draft.
 
 use super::*;
 use crate::causality::text::{Edited, LargeText, lay_over};
@@ -10,7 +10,7 @@ impl ReadText for Draft<'_> {
 }
 
 impl Draft<'_> {
-    /// The string at `key`, if the key is there, without reading a large one.
+    /// Returns the string at `key`, if it exists. The bytes of a large value are not loaded.
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
@@ -24,14 +24,14 @@ impl Draft<'_> {
         Ok(Visible::of(row.cell.versions(), now).map(|visible| visible.text()))
     }
 
-    /// All bytes of the string at `key`: see [`Draft::string`].
+    /// Like [`Draft::string`], but loads all bytes.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
         text.map(|text| self.load_text(&text)).transpose()
     }
 
-    /// Writes bytes at offsets of the string at `key`, in order, with zeros up to there; answers its length. It is
-    /// [amended](Draft::amend), and of a long one only the writes are stored and told.
+    /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
+    /// like [`Draft::amend`]. For a long string, only the writes are stored and replicated.
     pub fn write_into(&mut self, key: &[u8], writes: &[(usize, Bytes)]) -> Result<usize, Fault> {
         let old = self.string(key)?.unwrap_or_default();
         let ends = writes.iter().map(|(offset, bytes)| offset + bytes.len());
@@ -54,7 +54,7 @@ impl Draft<'_> {
         self.amend_text(key, text).map(|()| len)
     }
 
-    /// What `old`, the string at `key`, is before anything is written into it.
+    /// Starts or continues a partial edit of `old`, the current string at `key`.
     fn begin_edit(&mut self, key: &[u8], old: &Text) -> Result<Edited, Fault> {
         if let Some(LargeText::Edited(edited)) = old.large() {
             return Ok(edited.clone());
@@ -62,7 +62,8 @@ impl Draft<'_> {
         let now = self.now();
         let row = self.row(key)?;
         let winner = Visible::of(row.cell.versions(), now).and_then(|visible| visible.winner());
-        // Other replicas know neither what this draft made nor what a counter's shares add up to.
+        // A patch needs a base version that other replicas store, so an uncommitted value or a counter's total cannot be the
+        // base.
         let stored = winner
             .filter(|(version, value)| row.before.holds(version.dot) && value.data == *old)
             .map(|(version, _)| version.dot);
@@ -75,7 +76,7 @@ impl Draft<'_> {
     }
 }
 
-/// A cell as it leaves a draft: with patches in the place of edited texts.
+/// Converts a cell's partially edited values to patches for the commit.
 #[inline]
 pub(super) fn with_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
     if cell.has_large() {

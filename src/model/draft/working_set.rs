@@ -15,13 +15,13 @@ use super::*;
 #[derive(Default)]
 pub struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
-    /// Where each row is, once there are many.
+    /// Maps row keys to indexes in `rows`. Built only when there are many rows.
     places: BTreeMap<Bytes, usize>,
-    /// By head row, for keys that were read in order after a change.
+    /// The sorted changes of each key that was scanned after a change, by head row key.
     key_changes: BTreeMap<Bytes, KeyChanges>,
-    /// Whether it ever ended a collection by a range tombstone.
+    /// Whether the draft has deleted a collection with a range tombstone.
     has_cleared: bool,
-    /// It took back what a former attempt wrote.
+    /// Whether the draft has undone the writes of an earlier attempt.
     withdrew: bool,
     saved: Option<Savepoint>,
     /// How often it was saved.
@@ -79,7 +79,7 @@ impl WorkingSet {
         }
     }
 
-    /// Takes in a row that was loaded; answers its place.
+    /// Adds a loaded row to the draft, and returns its index.
     pub(super) fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
         if self.rows.len() >= FEW {
             if self.places.is_empty() {
@@ -116,7 +116,7 @@ impl WorkingSet {
         }
     }
 
-    /// Whether what is stored of the key of `row` is all there is of it: the draft has changed nothing but its head row.
+    /// Returns whether the draft has changed no element of the key that `row` belongs to.
     pub(super) fn is_as_stored(&self, row: &[u8]) -> bool {
         !self.withdrew && self.collections_of(row).is_none()
     }
@@ -132,7 +132,7 @@ impl WorkingSet {
         changes
     }
 
-    /// Notes for the ordered changes of its key, if there are any, that a row is new or about to change.
+    /// Marks a new or changing row as stale in its key's overlay, if there is one.
     #[inline]
     fn mark_stale(&mut self, at: usize) {
         let row = &self.rows[at].key;
@@ -147,7 +147,7 @@ impl WorkingSet {
         }
     }
 
-    /// Where the draft has the rows of a key, but for its head row.
+    /// Returns the indexes of a key's rows in the draft, except the head row.
     fn positions_of(&self, head: &Bytes) -> Vec<usize> {
         let is_meant = |at: &usize| {
             let row = &self.rows[*at].key;
@@ -169,7 +169,7 @@ impl WorkingSet {
         live.iter().filter_map(|row| self.place_of(row)).collect()
     }
 
-    /// The collections of the key whose head row is at `head_at`, which are about to change.
+    /// Returns the mutable collection state of the key whose head row is at index `head_at`.
     pub(super) fn touch(&mut self, head_at: usize) -> &mut Collections {
         self.keep(head_at);
         let head = &mut self.rows[head_at];
@@ -182,7 +182,7 @@ impl WorkingSet {
         })
     }
 
-    /// The collections of the key of `row`, if the draft has changed them.
+    /// Returns the collection state of the key that `row` belongs to, if the draft has changed it.
     pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
         let head = if self.places.is_empty() {
             let is_head = |head: &&Row| head.collections.is_some() && RowKey::is_of(row, &head.key);
@@ -193,13 +193,13 @@ impl WorkingSet {
         head.collections.as_deref()
     }
 
-    /// The head rows of the keys whose collections the draft has changed.
+    /// Returns the head row keys of the collections that the draft has changed.
     pub fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
         let heads = self.rows.iter().filter(|row| row.collections.is_some());
         heads.map(|head| &head.key)
     }
 
-    /// Whether the draft has cleared the key of this row.
+    /// Returns whether the draft has deleted this row's collection with a range tombstone.
     #[inline]
     pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
         self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
@@ -207,9 +207,8 @@ impl WorkingSet {
 }
 
 impl RowEditor<'_> {
-    /// Takes back what a former attempt at the same command wrote: as if a command that had seen it
-    /// had deleted it. Its increments stay. What it had replaced stays replaced, and is named once
-    /// more for replicas that it has not reached.
+    /// Deletes the versions that an earlier attempt of the same command wrote, except increments. The versions that the attempt
+    /// superseded stay superseded, and are listed again for replicas that missed it.
     pub fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {
@@ -219,7 +218,7 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    /// The place of `key` among the rows, loaded if it was not.
+    /// Returns the index of the key's head row in `rows`, loading the row if necessary.
     pub(super) fn locate(&mut self, key: &[u8]) -> Result<usize, Fault> {
         self.locate_row(self.set.head_row(self.scope.context().region.db, key))
     }
@@ -232,7 +231,7 @@ impl RowEditor<'_> {
         Ok(self.set.place(key, cell))
     }
 
-    /// Loads a row, unless nothing is there; says whether there is something.
+    /// Loads a row into the draft if it exists, and returns whether it does.
     pub(super) fn locate_existing(&mut self, key: &Bytes) -> Result<bool, Fault> {
         *self.has_read = true;
         if let Some(at) = self.set.place_of(key) {
@@ -246,9 +245,9 @@ impl RowEditor<'_> {
         Ok(exists)
     }
 
-    /// A row that the draft does not have yet.
+    /// Reads a row that is not in the draft yet.
     pub(super) fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
-        // What a clearing of this draft hides was never there to what comes after it.
+        // Once this draft has deleted a collection, its stored rows read as empty.
         if self.set.is_cleared(key) {
             Ok(Arc::default())
         } else {
@@ -257,7 +256,6 @@ impl RowEditor<'_> {
         }
     }
 
-    /// The context of the region of `key`.
     pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
         if !self.scope.covers_all() {
             return Ok(*self.scope.context());

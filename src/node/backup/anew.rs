@@ -1,8 +1,8 @@
-//! Restores the keys of a backup as new writes, which deletions since the backup do not cover.
+//! Restores the keys of a backup as new writes, so that keys deleted since the backup reappear.
 //!
-//! Nodes write their files at different moments, and none has to have all that was acknowledged. So the files of all nodes are read
-//! beside each other, wherever they lie. They are sorted alike, by region and row, so that few rows are in memory; of a row a
-//! version stays unless one of the files has seen it go.
+//! Nodes write their files at different times, and no single file need contain every acknowledged write. The files of all nodes
+//! are therefore merged. All are sorted by region and row, so the merge keeps few rows in memory. A version survives unless some
+//! file shows that it was superseded.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,13 +31,13 @@ use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
 
-/// Keys that are written side by side.
+/// The number of keys written concurrently.
 const KEYS_AT_ONCE: usize = 32;
-/// How often another node is asked again, and after what pause: it may be starting again.
+/// The number of attempts to read a frame from a peer, which may be restarting.
 const TRIES: usize = 12;
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// All files of a backup, read beside each other.
+/// A sorted merge over all files of a backup.
 struct Files {
     files: Vec<FileOf>,
     partitions: Option<Partitions>,
@@ -53,11 +53,11 @@ struct FileOf {
     source: Source,
     gathered: Gathered,
     users: Option<Vec<UserRecord>>,
-    /// Rows that were read and not taken yet.
+    /// Rows that have been read but not yet merged.
     rows: VecDeque<(Bytes, Cell)>,
-    /// What its node knew of the region that all files are in; none if that was nothing.
+    /// The file's clock for the current region; `None` if the file lacks that region.
     known: Option<Snapshot>,
-    /// The next region in it.
+    /// The header of the next region in the file.
     ahead: Option<(Region, Snapshot)>,
 }
 
@@ -76,14 +76,14 @@ enum Source {
 }
 
 impl Backups {
-    /// Writes anew the keys of a backup that lies in the nodes' own directories.
+    /// Restores keys as new writes from a backup in the nodes' data directories.
     pub(super) async fn write_keys_of(
         self: &Arc<Self>,
         found: BackupInventory,
         restore: &Restore,
     ) -> Result<(), BackupError> {
         let name = &found.entry.name;
-        // Nothing is overwritten from a backup that turns out to be damaged.
+        // Verify the files first, so that a damaged backup overwrites no keys.
         let verifies = restore.partial || restore.how == Return::Replace;
         let mut intact = Vec::new();
         for (node, files) in found.held {
@@ -114,7 +114,7 @@ impl Backups {
         self.write_all(restore, intact).await
     }
 
-    /// Writes anew the keys of a backup in the shared location.
+    /// Restores keys as new writes from a backup in the shared location.
     pub(super) async fn write_keys_from(
         self: &Arc<Self>,
         site: &Site,
@@ -167,8 +167,8 @@ impl Backups {
 
     /// Writes the keys, and returns the rows of the function libraries.
     ///
-    /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
-    /// would count as present in the next attempt.
+    /// Reading and writing run concurrently. A failure stops only the reading, because the next attempt would skip a half-written
+    /// collection as already present.
     async fn write_keys(
         self: &Arc<Self>,
         restore: &Restore,
@@ -208,7 +208,7 @@ impl Backups {
         let (row, _) = rows.first().ok_or(BackupError::NoKey)?;
         let RowKey { db, key, .. } = RowKey::decode(row.clone())?;
         if db == Db::OWN {
-            // Its other keys are cached scripts.
+            // The other keys of the internal database are cached scripts, which are not restored.
             if key == LIBRARIES_KEY {
                 libraries.get_or_init(|| rows);
             }
@@ -248,7 +248,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Reads a file to its end, and returns why its node cannot.
+    /// Reads a whole backup file, and returns the error if the file is damaged.
     async fn find_damage(
         &self,
         name: &str,
@@ -270,7 +270,7 @@ impl Backups {
         }
     }
 
-    /// The next frame of a file; none behind the last.
+    /// Returns the next frame of a file, or `None` at its end.
     async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, BackupError> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
@@ -287,7 +287,7 @@ impl Backups {
                 place,
             } => {
                 let Some((frame, place)) = self.frame_at(node, name, number, place).await? else {
-                    // Every file has a first frame.
+                    // A backup file is never empty, so no frame at position 0 means that the file was removed.
                     return if place.at == 0 {
                         Err(BackupError::FileRemoved)
                     } else {
@@ -370,7 +370,7 @@ impl Files {
         Ok(rows)
     }
 
-    /// The next row, as all files together have it.
+    /// Returns the next row, merged from all files.
     async fn next(
         &mut self,
         backups: &Backups,
@@ -431,7 +431,7 @@ impl FileOf {
         }
     }
 
-    /// Reads on until there is a row of the region, or it has ended.
+    /// Reads frames until a row is buffered, or the current region ends.
     async fn fill(
         &mut self,
         backups: &Backups,
@@ -463,7 +463,7 @@ impl FileOf {
         Ok(())
     }
 
-    /// Goes on to a region, if the file has it.
+    /// Advances to `region`, if the file contains it.
     fn enter(&mut self, region: Region) {
         self.known = self
             .ahead
@@ -471,7 +471,7 @@ impl FileOf {
             .map(|(_, known)| known);
     }
 
-    /// What it has of a row.
+    /// Removes and returns this file's versions of `row`, which may be none.
     fn take(&mut self, row: &Bytes) -> Cell {
         let is_there = self.rows.front().is_some_and(|(next, _)| next == row);
         let taken = if is_there {

@@ -1,4 +1,4 @@
-//! Why a backup, a restore or a listing does not begin or ends early.
+//! Errors of backups, restores and backup listings.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use crate::model::Fault;
 use crate::peer::PeerRefusal;
 use crate::storage::StoreError;
 
-/// The texts are for the operator, in a reply or in [`BackupStatus::error`](super::BackupStatus::error).
+/// A backup or restore error. Operators see its text in a reply or in [`BackupStatus::error`](super::BackupStatus::error).
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum BackupError {
@@ -91,7 +91,7 @@ pub enum BackupError {
     #[error("{0} has a part of it and does not answer: {1}")]
     PeerSilent(NodeId, CallError),
 
-    /// The error reply to a key that was written anew.
+    /// Writing a restored key failed with this error reply.
     #[error("{0}")]
     KeyNotWritten(String),
     #[error(transparent)]

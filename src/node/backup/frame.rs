@@ -1,4 +1,4 @@
-//! What a backup's frames say.
+//! The frames of a backup file, and their encoding.
 
 use std::io;
 
@@ -16,24 +16,24 @@ use crate::replica::{CopiedRows, LeafRows, Snapshot};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, damage};
 
-/// About how many bytes of rows lie in a frame.
+/// The approximate size of the rows in one frame.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// What a frame says.
+/// One record of a backup file.
 pub(super) enum Frame {
     /// The first frame: the origin of the file.
     Origin {
         cluster: ClusterId,
         partitions: Partitions,
     },
-    /// All users. It comes before the first region, and not in format 1.
+    /// All ACL users. This frame precedes the first region, and is absent in format 1.
     Users(Vec<UserRecord>),
-    /// A region begins.
+    /// The header of a region.
     Region(Region, Snapshot),
-    /// Rows of the region that began last.
+    /// Rows of the current region.
     Rows(LeafRows),
-    /// The next bytes of the large texts of the next rows. There they stand as loans, in the same order.
-    /// A part that no rows follow is a copy of the manifest: in that form nodes of 0.2.0 skip it.
+    /// A chunk of the large values of the next `Rows` frame, which holds placeholders for them in the same order. A part at the
+    /// end of the file is a copy of the manifest, stored this way so that version 0.2.0 skips it.
     Part(Bytes),
 }
 
@@ -43,7 +43,7 @@ const ROWS: u8 = 2;
 const PART: u8 = 3;
 const USERS: u8 = 4;
 
-/// The next rows, about a page of them; none at the end.
+/// Reads about [`PAGE_BYTES`] of rows. The result is empty at the end.
 fn page_of(
     rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send),
 ) -> Result<LeafRows, Fault> {
@@ -64,7 +64,7 @@ fn page_of(
     Ok(page)
 }
 
-/// The frames of a region's rows, made when they are asked for.
+/// Converts a region's rows into frames lazily.
 pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Frame, Fault>> + Send {
     let pages = std::iter::from_fn(move || {
         Some(page_of(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
@@ -89,12 +89,12 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
     })
 }
 
-/// The parts that were read since the last rows.
+/// The bytes of the `Part` frames since the last `Rows` frame.
 #[derive(Default)]
 pub(super) struct Gathered(Vec<u8>);
 
 impl Gathered {
-    /// Takes in the next frame of a file. Keeps a part; gives rows their large texts back.
+    /// Buffers a `Part` frame and returns `None`. Returns any other frame, with the buffered large values inserted into its rows.
     pub(super) fn complete(&mut self, mut frame: Frame) -> Decoded<Option<Frame>> {
         match &mut frame {
             Frame::Part(part) => {

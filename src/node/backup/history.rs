@@ -1,4 +1,4 @@
-//! A backup taken in with its history: siblings, counters and deletions as they were.
+//! Restores a backup with its causal history, preserving siblings, counters and deletions.
 //!
 //! A cluster with more partitions copies a region's clock into each of its parts. One with fewer is refused: dots count
 //! per region, so those of two regions would collide in one clock.
@@ -21,13 +21,13 @@ use crate::replica::{LeafRows, Pinned, Snapshot};
 use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
 
-/// How often to look whether others have what was restored.
+/// The interval between checks whether the owners have the restored data.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Regions that are pulled side by side.
+/// The number of regions that owners pull concurrently.
 const SIDE_BY_SIDE: usize = 8;
 
 impl Backups {
-    /// Takes in a file, and adds its users to `users`; answers which regions it was about.
+    /// Merges a backup file into this replica, appends its users to `users`, and returns the restored regions.
     pub(super) async fn read_backup(
         self: &Arc<Self>,
         site: &Site,
@@ -49,7 +49,7 @@ impl Backups {
                 }
                 Frame::Region(region, known) => {
                     self.close_restored(open.take()).await?;
-                    // Rows that other files brought are looked for in the store.
+                    // The merge reads from the store, so rows from earlier files must be committed first.
                     let committer = self.core.replica().committer();
                     committer.wait(committer.last()).await?;
                     let theirs = theirs.ok_or(BackupError::NoOrigin)?;
@@ -58,7 +58,7 @@ impl Backups {
                     open = Some(restored);
                 }
                 Frame::Users(records) => users.extend(records),
-                // Reading has put them into their rows.
+                // The reader has already inserted these chunks into their rows.
                 Frame::Part(_) => {}
                 Frame::Rows(rows) => {
                     let restored = open.as_mut().ok_or(BackupError::NoRegion)?;
@@ -152,7 +152,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Takes in the next rows of a region; without any, what is left of it.
+    /// Merges the next rows of a region. Empty `rows` marks the end, and processes the remaining key range.
     async fn restore_page(
         &self,
         restored: &mut Restored,
@@ -173,7 +173,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Joins what was known of a region, now that all of its rows are here.
+    /// Finishes a region by merging the backup's clock, after all its rows are restored.
     async fn close_restored(&self, restored: Option<Restored>) -> Result<(), BackupError> {
         let Some(mut restored) = restored else {
             return Ok(());
@@ -218,7 +218,8 @@ impl Backups {
         }
     }
 
-    /// Has owners pull what is theirs, and waits until all that are live have and nothing is held here that belongs to others.
+    /// Asks the owners to pull the restored regions. Waits until all live owners have them, and this node holds only regions that
+    /// it owns.
     pub(super) async fn spread_restored(&self, mut regions: BTreeSet<Region>) {
         self.backup.lock().stage = BackupStage::Spreading;
         while !self.core.is_stopping() {
@@ -252,12 +253,12 @@ impl Backups {
     }
 }
 
-/// A region of a backup that is being taken in.
+/// The state of a backup region that is being restored.
 struct Restored {
     known: Snapshot,
-    /// Where its rows go, and the incarnation of each when it began.
+    /// The local target regions, each with its incarnation at the start of the restore.
     regions: BTreeMap<Region, u64>,
-    /// How far each was taken in.
+    /// The row key up to which each target region has been restored.
     reached: BTreeMap<Region, Bytes>,
     /// Keeps regions of other owners from being handed off and dropped half way.
     _pinned: Vec<Pinned>,

@@ -30,7 +30,7 @@ pub struct BackupCoverage {
 }
 
 impl BackupCoverage {
-    /// What is missing, as part of a sentence.
+    /// Describes the missing files, for use in a message.
     pub fn gaps(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
@@ -44,12 +44,11 @@ impl BackupCoverage {
     }
 }
 
-/// What was found of a backup.
+/// The files found for a backup, and their locations.
 #[derive(Debug, Clone, Default)]
 pub struct BackupInventory {
-    /// All its files, and the latest manifest of each node.
+    /// All files of the backup, and the latest manifest of each node.
     pub entry: CatalogEntry,
-    /// What they lack.
     pub coverage: BackupCoverage,
     /// The files that each member can read, in the order of [`FetchRequest::Backup`].
     pub(super) held: BTreeMap<NodeId, Vec<String>>,
@@ -83,7 +82,7 @@ impl Backups {
         Ok(found)
     }
 
-    /// The files that this node can read itself.
+    /// Lists the backup files that this node can read directly.
     pub(super) async fn catalog(&self, site: &Site) -> Result<CatalogEntry, BackupError> {
         if site.shared {
             return self.at(site, CatalogEntry::read).await;
@@ -133,7 +132,7 @@ impl Backups {
         standing.map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
     }
 
-    /// What each other member has of a backup in its data directory; `None` if it does not say.
+    /// Asks each peer which files of a backup are in its data directory. `None` marks a peer that did not respond.
     pub(super) async fn catalogs_of_peers(
         &self,
         name: &str,
@@ -156,7 +155,7 @@ impl Backups {
         }
     }
 
-    /// A node of 0.2.0 reveals only how many files it has. They count as its own.
+    /// Counts the backup files on a peer of version 0.2.0, which cannot list them. Assumes that the peer wrote them all.
     async fn catalog_of_old_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
         let mut entry = CatalogEntry::default();
         loop {
@@ -182,7 +181,7 @@ impl Backups {
     }
 }
 
-/// The files of a backup below a node's own `backups`. They are copied there by hand, with or without their manifests.
+/// Lists the files of a backup in the local backup directory. An operator may have copied them there without their manifests.
 pub(in crate::node) fn read_catalog(root: &Path, name: &str) -> io::Result<CatalogEntry> {
     let mut entry = CatalogEntry::read(&BackupDirectory::new(root.to_owned()), name)?;
     for file in &entry.files {
@@ -195,7 +194,8 @@ pub(in crate::node) fn read_catalog(root: &Path, name: &str) -> io::Result<Catal
     Ok(entry)
 }
 
-/// The copy of the manifest that ends a data file; it has no checksum. Damage is left to the verification.
+/// Reads the copy of the manifest at the end of a data file. The copy lacks the file's checksum; verification detects damage
+/// later.
 fn embedded_manifest(directory: &Path, file: &str) -> Option<Manifest> {
     let path = directory.join(file);
     let Frame::Part(json) = Frame::decode(BackupReader::last_frame(&path).ok()??).ok()? else {

@@ -6,14 +6,13 @@ use super::{BackupError, BackupInventory, Backups};
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 
-/// The backups that this node found when it last looked.
+/// The result of the most recent listing of backups.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
-    /// Whether it is looking now.
+    /// Whether a listing is in progress.
     pub running: bool,
-    /// The backups, by name.
+    /// The backups, sorted by name.
     pub entries: Vec<BackupInventory>,
-    /// Why they could not be listed.
     pub error: Option<String>,
 }
 
@@ -23,7 +22,7 @@ impl Backups {
         self.listing.lock().clone()
     }
 
-    /// Begins to read the list of backups, unless that is under way.
+    /// Starts listing the backups, unless a listing is in progress.
     pub fn list_backups(self: &Arc<Self>, config: BackupConfig) {
         if std::mem::replace(&mut self.listing.lock().running, true) {
             return;

@@ -16,8 +16,8 @@ use crate::model::RowKey;
 use crate::storage::backup::BackupReader;
 
 impl Backups {
-    /// Begins a restore. From a shared location it reads the files of all nodes. Otherwise it reads this node's own
-    /// directory or, to write keys anew, the directories of all nodes.
+    /// Starts a restore. With a shared location, it reads the files of all nodes there. Otherwise it reads this node's directory
+    /// or, when restoring keys as new writes, the directories of all nodes.
     ///
     /// # Errors
     /// Peers and a shared location may be slow, so their errors come in [`Backups::backup_status`].
@@ -38,7 +38,7 @@ impl Backups {
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
-                // Ended before the reply leaves, so that the client can try another way at once.
+                // Mark the restore as ended before replying, so that the client can retry in another mode at once.
                 self.note_begun(&name, BackupStage::Reading)?;
                 self.note_ended(Err(why(name.clone())));
                 return Err(why(name));
@@ -140,14 +140,14 @@ impl Backups {
         Ok(())
     }
 
-    /// Notes that a partial restore goes without a damaged file.
+    /// Records that a partial restore skips a damaged file.
     pub(super) fn skip(&self, file: &str, error: &BackupError) {
         tracing::warn!("{file} is left out of the restore: {error}");
         self.backup.lock().skipped.push(file.to_owned());
     }
 
-    /// Verifies the files that this node reads itself. In a shared location, only a `partial` restore takes one without a
-    /// manifest.
+    /// Verifies the files that this node reads directly, and returns the intact ones. In a shared location, only a `partial`
+    /// restore accepts a file without a manifest.
     async fn intact_files(
         &self,
         site: &Site,
@@ -180,8 +180,8 @@ impl Backups {
         }
     }
 
-    /// Why restoring a file with its history would bring nothing back, judged by its beginning: the error, given the
-    /// backup's name. Damage is left to the verification.
+    /// Checks from the first frames of a file whether a restore with history would leave deleted keys deleted. If so, returns a
+    /// constructor for the error, which takes the backup name. Verification reports damage separately.
     fn would_stay_deleted(&self, mut reader: BackupReader) -> Option<fn(String) -> BackupError> {
         loop {
             match Frame::read(&mut reader).ok()?? {

@@ -1,4 +1,4 @@
-//! Which scheduled backups are removed. Only complete backups push out a complete one.
+//! Retention of scheduled backups. Only newer complete backups cause a complete backup to be removed.
 
 use super::{BackupError, Backups, Site};
 use crate::config::BackupConfig;
@@ -16,7 +16,7 @@ impl Backups {
             return Ok(config.keep);
         }
         for name in self.scheduled(site).await? {
-            // The manifests that are there so far may all be of nodes without the setting.
+            // Skip the backup in progress: so far only nodes without `backup-keep` may have written manifests.
             if name == site.name {
                 continue;
             }
@@ -55,7 +55,7 @@ impl Backups {
             }
             let coverage = self.inventory(&site).await?.coverage;
             complete += usize::from(coverage.complete == Some(true));
-            // Other nodes may still be writing the newest one.
+            // Other nodes may still be writing the newest backup.
             if age == 0 || coverage.complete != Some(false) {
                 continue;
             }
@@ -67,7 +67,7 @@ impl Backups {
                 );
             }
             incomplete += 1;
-            // Or they would fill the disk of the data.
+            // Limit incomplete backups too, so that they cannot fill the data disk.
             if !site.shared && incomplete > keep {
                 self.remove(&site).await?;
             }

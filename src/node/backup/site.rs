@@ -33,7 +33,7 @@ impl Site {
 }
 
 impl Backups {
-    /// Opens the configured location. Writes to it leave `reserve` bytes free on the disk of the data.
+    /// Opens the configured backup location. Writes to it leave `reserve` bytes free on the data disk.
     pub(super) async fn site(
         &self,
         name: &str,

@@ -17,7 +17,8 @@ use crate::storage::backup::catalog::{self, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
 
 impl Backups {
-    /// An earlier file of this node under the same name stays until the new one is verified.
+    /// Writes, verifies and publishes this node's backup file. An earlier file of the same backup is kept until the new file is
+    /// verified.
     pub(super) async fn write_backup(
         &self,
         site: &Site,
@@ -48,7 +49,7 @@ impl Backups {
         } else {
             manifest.name_reused = earlier.has(me);
         }
-        // A peer that hangs must not delay the copy.
+        // Query the peers concurrently, so that an unresponsive peer does not delay writing the file.
         let (writer, peers) = join(
             self.write_regions(site, file.clone()),
             self.catalogs_of_peers(&site.name),
@@ -90,10 +91,10 @@ impl Backups {
         Ok(())
     }
 
-    /// Notes what the backup lacks now that this node's file is in it, and removes what it makes obsolete.
+    /// Records whether the backup is complete, and removes expired backups and superseded files.
     async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
         let coverage = self.inventory(site).await?.coverage;
-        // Nodes that have answered may still be writing.
+        // Only unresponsive nodes count as missing; the others may still be writing their files.
         let incomplete = coverage.complete == Some(false)
             && manifest.absent.len() as u64 >= manifest.write_quorum;
         if incomplete {
@@ -164,7 +165,8 @@ impl Backups {
         BackupFormat::Plain
     }
 
-    /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
+    /// Writes all regions to a backup file. Each fallible blocking task owns the writer, because dropping the writer blocks while
+    /// the upload is discarded.
     async fn write_regions(&self, site: &Site, file: String) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
         let origin = Frame::Origin {
@@ -186,7 +188,8 @@ impl Backups {
             Ok(writer)
         });
         let mut writer = begin.await?;
-        // While owners change, a region stays here until it is written: its new owner may have begun its backup earlier.
+        // Pin each region until it is written. If it were handed off, its new owner's backup might have started too early to
+        // include it.
         let regions: Vec<_> = replica
             .regions()
             .map(|region| (region, replica.pin(region)))

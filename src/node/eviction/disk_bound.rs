@@ -1,35 +1,36 @@
-//! Turns a nearly full disk into a bound on the data. Time and sizes are arguments.
+//! Derives a limit on the data size from a nearly full disk. The caller supplies times and sizes.
 //!
-//! An LSM tree frees space long after a deletion, so evicting until there is room would evict everything. Instead the data is cut once,
-//! by the share that the files must shrink. It is cut again only if the store has stopped compacting and room is still short.
+//! An LSM tree frees space long after a deletion, so evicting until space is free would evict everything. Instead the limit is
+//! lowered once, by the fraction that the files must shrink. It is lowered again only if compaction has stopped and space is
+//! still low.
 
-/// How long an idle store may stay short of room before the next cut, in milliseconds.
+/// How long an idle store may stay low on space before the data limit is lowered again.
 const GRACE_MS: u64 = 3_000;
 
 /// A measurement of the disk, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DiskFigures {
-    /// The whole disk.
+    /// The capacity of the disk.
     pub size: u64,
-    /// What is free.
     pub free: u64,
-    /// The store's files.
+    /// The total size of the store's files.
     pub stored: u64,
-    /// What must be free for the node to accept writes.
+    /// The free space that the node needs to accept writes.
     pub reserve: u64,
     /// Whether a flush or a compaction is running.
     pub is_compacting: bool,
 }
 
 impl DiskFigures {
-    /// What the store's files could take. If that is 0, no eviction helps.
+    /// Returns the size to which the store's files could grow. If it is 0, eviction cannot help.
     fn usable(&self) -> u64 {
         self.free
             .saturating_add(self.stored)
             .saturating_sub(self.reserve)
     }
 
-    /// What clients may write before the next measurement. A byte takes room in the log, in a table, and in the reserve for both.
+    /// Returns how many bytes clients may write before the next measurement. Each byte needs space in the log, in a table, and in
+    /// the reserve for both.
     pub(super) fn room(&self) -> Option<u64> {
         (self.usable() > 0).then(|| self.spare().saturating_sub(self.usable() / 32) / 4)
     }
@@ -38,26 +39,27 @@ impl DiskFigures {
         self.free.saturating_sub(self.reserve)
     }
 
-    /// How much of `data` fits if so many bytes are to be free. Stale rows make the result too low, never too high.
+    /// Estimates how much of `data` fits on the disk with `free` bytes left over. Stale rows make the estimate too low, never too
+    /// high.
     fn fitting(&self, data: u64, free: u64) -> u64 {
         let files = self.free.saturating_add(self.stored).saturating_sub(free);
         (data as f64 * files as f64 / self.stored.max(1) as f64) as u64
     }
 }
 
-/// The bound that a disk sets.
+/// The limit on the data size that a nearly full disk imposes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DiskBound {
     pub bytes: u64,
-    /// The free space that it aims at.
+    /// The target amount of free disk space.
     free: u64,
-    /// Since when room has been short with nothing under way to free some.
+    /// Since when space has been low with no eviction or compaction in progress.
     idle_since_ms: u64,
     has_flushed: bool,
 }
 
 impl DiskBound {
-    /// The bound after a measurement; `None` while there is room.
+    /// Computes the limit after a disk measurement. Returns `None` while there is enough space.
     pub fn next(
         former: Option<DiskBound>,
         disk: &DiskFigures,
@@ -76,7 +78,8 @@ impl DiskBound {
                 return Some(bound);
             }
         }
-        // A busy store compacts when stale rows have taken almost half of the free space. That should come before the reserve.
+        // A busy store compacts once stale rows fill almost half of the free space. Leave enough space for that to happen before
+        // the reserve is reached.
         let free = disk
             .reserve
             .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
@@ -88,7 +91,7 @@ impl DiskBound {
         })
     }
 
-    /// True once after a cut that has freed nothing: the deletions may still be in the memtable, where no compaction sees them.
+    /// Returns true once if eviction has freed no space and a flush is due: compaction cannot see deletions in the memtable.
     pub fn take_flush(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_cut_once_while_the_files_are_slow_to_shrink() {
+    fn data_limit_is_not_lowered_again_until_compaction_has_had_time() {
         let cut = DiskBound::next(None, &disk(960), 1920, 0);
         let after = |disk, now| DiskBound::next(cut, &disk, 1600, now).map(|it| it.bytes);
         assert_eq!(after(disk(960), GRACE_MS - 1), Some(1600));
@@ -131,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_bound_while_there_is_room_or_if_eviction_cannot_help() {
+    fn no_data_limit_is_set_if_space_suffices_or_eviction_cannot_help() {
         assert!(DiskBound::next(None, &disk(900), 900, 0).is_none());
         let hopeless = DiskFigures {
             reserve: 2000,

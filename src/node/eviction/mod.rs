@@ -1,11 +1,12 @@
 //! Eviction: keeps the data of every node within `max-data`, and within what fits on its disk.
 //!
 //! ```text
-//! a turn: ask all nodes how full they are ─▶ grant this node's clients credit ─▶ evict for the fullest node
+//! each iteration: collect the data sizes of all nodes ─▶ set how much local clients may write ─▶ evict for the fullest node
 //! ```
 //!
-//! Only a key's coordinator knows how it is used, and another owner may be the full one. So each coordinator evicts the share of a node's
-//! excess that it has of that node's data. Without a policy and `max-data` no turn runs, and none evicts while a member lacks the feature.
+//! Only a key's coordinator has its access statistics, but another owner may be the full node. Each coordinator therefore evicts
+//! a share of that node's excess, proportional to the data that it coordinates there. The loop runs only with a policy or
+//! `max-data`, and evicts nothing while a member lacks the feature.
 
 mod disk_bound;
 mod turns;
@@ -23,13 +24,13 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::peer::FillReport;
 use crate::replica::RegionSize;
 
-/// Measures this node's data, and runs the turns of eviction.
+/// Measures this node's data, and runs the eviction loop.
 pub struct Evictor {
     core: Arc<NodeCore>,
     state: Mutex<EvictorState>,
-    /// The last known size of each region, for those that are locked when they are measured.
+    /// The last known size of each region, used when a region is locked during a measurement.
     sizes: Mutex<BTreeMap<Region, RegionSize>>,
-    /// The last answer of each peer.
+    /// The latest size report of each peer.
     reports: Mutex<BTreeMap<NodeId, FillReport>>,
 }
 
@@ -38,7 +39,7 @@ struct EvictorState {
     rules: EvictionRules,
     /// The memory that access statistics may take.
     stats_bytes: u64,
-    /// `None` until the node has started, and so has the cluster's settings.
+    /// The latest disk measurement. `None` until the node has started and received the cluster's settings.
     disk: Option<DiskFigures>,
     disk_bound: Option<DiskBound>,
     is_running: bool,
@@ -91,12 +92,12 @@ impl Evictor {
         }
     }
 
-    /// How full this node is.
+    /// Returns this node's data size and limits.
     pub fn fill(&self) -> FillReport {
         self.report(&self.measure(), self.core.me)
     }
 
-    /// Tells a peer how full this node is. If the peer's clients need credit, the next turn begins at once.
+    /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
     pub(super) fn answer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
         if is_urgent {
             self.core.coordinator.credit().turn_due().notify_one();
@@ -104,13 +105,13 @@ impl Evictor {
         self.report(&self.measure(), peer)
     }
 
-    /// The sizes of the clients' regions that this node owns. What it keeps as a stand-in leaves by handoff.
+    /// Returns the sizes of the owned regions of client databases. Data held as a stand-in is excluded, since handoff removes it.
     fn measure(&self) -> Vec<(Region, RegionSize)> {
         let (replica, view) = (self.core.replica(), self.core.coordinator.view.load());
         let owned = replica
             .regions()
             .filter(|it| it.db != Db::OWN && view.owns_region(*it));
-        // A script may hold many regions, so only the first is waited for in vain.
+        // A script may lock many regions, so stop waiting for locks after the first timeout.
         let (mut measured, mut waits) = (Vec::new(), true);
         for region in owned {
             let size = replica.reclaimer().size(region, waits);

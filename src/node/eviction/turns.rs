@@ -1,4 +1,4 @@
-//! The loop of eviction.
+//! The eviction loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use crate::env::blocking;
 use crate::peer::{ClusterRequest, FillReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
 
-/// The pause after a turn that has evicted nothing: at least, and unless writers need credit.
+/// The pauses after an iteration that evicted nothing. The first always applies; waiting writers cut the second short.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
-/// Writes wait when the data is above its bound by one part in so many.
+/// Writes wait when the data exceeds its limit by 1/`SLACK`.
 const SLACK: u64 = 25;
-/// Eviction goes below the bound by one part in so many, so that it works in batches.
+/// Eviction undershoots the limit by 1/`BATCH`, so that it works in batches.
 const BATCH: u64 = 100;
-/// After so many turns whose keys were all written again in time, such keys are evicted too.
+/// A key that is rewritten after being chosen is not evicted, unless this many consecutive iterations have evicted nothing.
 const SPARING_TURNS: u32 = 3;
 
-/// What one turn leaves to the next.
+/// The state that the eviction loop keeps between iterations.
 struct Turns {
     evictor: Arc<Evictor>,
     picker: VictimPicker,
-    /// The data of each node at the previous turn.
+    /// The data size of each node in the previous iteration.
     before: BTreeMap<NodeId, u64>,
 }
 
@@ -42,7 +42,7 @@ struct NodeFill {
     regions: Vec<(Region, RegionSize)>,
 }
 
-/// Takes turns until the node stops or the settings need none.
+/// Runs the eviction loop until the node stops or the settings disable it.
 pub(super) async fn run(evictor: Arc<Evictor>) {
     let (env, coordinator) = (&*evictor.core.env, &evictor.core.coordinator);
     let mut turns = Turns {
@@ -82,7 +82,7 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
     state.is_running.then_some(state.rules)
 }
 
-/// Refreshes the reports of all live peers. A late answer serves a later turn.
+/// Refreshes the size reports of all live peers. A late response is used in a later iteration.
 async fn ask_peers(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view.load_full();
@@ -109,7 +109,7 @@ async fn ask_peers(evictor: &Arc<Evictor>) {
 }
 
 impl Turns {
-    /// Measures, grants credit, and chooses the keys to evict. Blocks.
+    /// Measures the data, sets how much clients may write, and chooses the keys to evict. May block.
     fn plan(&mut self, rules: &EvictionRules) -> Vec<Victim> {
         let core = self.evictor.core.clone();
         let (view, now) = (core.coordinator.view.load_full(), core.env.now_ms());
@@ -165,15 +165,15 @@ impl Turns {
         }
     }
 
-    /// The fills of this node and its peers, given the regions that this node coordinates. For those its own sizes count, since a
-    /// peer may not have applied the last evictions yet.
+    /// Returns how full each node is. For the regions that this node coordinates, the local `sizes` are used, since a peer may
+    /// not have applied the latest evictions.
     fn fills(
         &self,
         view: &ClusterView,
         own: FillReport,
         sizes: &[(Region, RegionSize)],
     ) -> Vec<NodeFill> {
-        // The keys of a coordinator that cannot evict would push out all others.
+        // Evict only if all members support it. Otherwise the keys of an older coordinator would displace all other keys.
         if !view.nodes.keys().all(|node| view.can(*node, EVICTION)) {
             return Vec::new();
         }
@@ -195,7 +195,7 @@ impl Turns {
         reports.into_iter().map(fill).collect()
     }
 
-    /// Gives this node's clients their share of the room on the fullest node.
+    /// Allows this node's clients to write their share of the space left on the fullest node.
     fn grant(
         &mut self,
         rules: &EvictionRules,
@@ -239,7 +239,8 @@ impl NodeFill {
         let FillReport { data, yours, .. } = self.report;
         let bound = self.report.bound().filter(|bound| data > *bound)?;
         let excess = data - bound + bound / BATCH;
-        // Other coordinators act on reports of other moments. Small steps keep the sum from overshooting.
+        // Other coordinators evict concurrently, based on reports from different times. Small batches keep the total from
+        // overshooting.
         let excess = if yours < data {
             excess.min(data.div_ceil(SLACK))
         } else {
@@ -248,7 +249,8 @@ impl NodeFill {
         Some((excess as f64 * yours as f64 / data as f64).ceil() as u64)
     }
 
-    /// The bytes that may be written. Far above a lowered bound, writes get half of what eviction has freed since `before`.
+    /// Returns how many bytes may be written. While the data is far above a lowered limit, that is half of the bytes evicted
+    /// since `before`.
     fn room(&self, before: Option<u64>) -> Option<u64> {
         let data = self.report.data;
         let freed = before.unwrap_or(0).saturating_sub(data);

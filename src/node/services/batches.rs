@@ -1,8 +1,8 @@
 //! Batches of a coordinator's [stream of changes](crate::replication::change_stream): applied region by region, committed together
 //! and acknowledged with one number.
 //!
-//! A change that has to wait goes on by itself, and its sender asks for its answer apart. It is not sent again: applied a
-//! second time, it would seem to be in conflict with the changes after it.
+//! A change that has to wait continues in its own task, and the sender requests its result separately. It is not resent, because
+//! applying it twice would report a false conflict with later changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use crate::storage::Ticket;
 /// Changes whose rows are prefetched together.
 const AT_ONCE: usize = 16;
 
-/// A change with its number in its batch.
+/// A change with its index in the batch.
 type Numbered<'a> = (u32, &'a Request);
 
-/// What has come of a batch so far.
+/// The accumulated result of applying a batch.
 #[derive(Default)]
 struct BatchOutcome {
     exceptions: Vec<(u32, Exception)>,
@@ -39,11 +39,11 @@ struct BatchOutcome {
     ticket: Ticket,
 }
 
-/// The answers to delayed changes, until their senders have had time to ask for them.
+/// The responses to delayed changes, kept long enough for their senders to request them.
 #[derive(Default, Clone)]
 pub(in crate::node) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<PendingResponse>>>>);
 
-/// Answers [`Request::Changes`].
+/// Handles [`DeltaRequest::Changes`].
 pub(super) fn receive_batch(
     node: &Arc<Node>,
     from: NodeId,
@@ -55,7 +55,7 @@ pub(super) fn receive_batch(
         let deltas = some.iter().filter_map(Request::delta);
         node.replica().reader().prefetch_deltas(deltas);
     }
-    // Terms are per partition, so only changes of different partitions may change places.
+    // Terms are per partition, so only changes of different partitions may be reordered.
     let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
     sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
     let mut outcome = BatchOutcome::default();
@@ -68,7 +68,7 @@ pub(super) fn receive_batch(
     } = outcome;
     exceptions.sort_unstable_by_key(|(number, _)| *number);
     let count = changes.len() as u32;
-    // The sender takes a change without an exception for stored.
+    // The sender treats every change that it does not find in `exceptions` as stored.
     check!(
         exceptions
             .iter()
@@ -86,7 +86,7 @@ pub(super) fn receive_batch(
     stored.inspect(note).boxed()
 }
 
-/// Takes the changes of one region in order. One that is delayed may make those behind it wait as well.
+/// Applies the changes of one region in order. A delayed change may also delay later changes.
 fn take_run(
     node: &Arc<Node>,
     from: NodeId,
@@ -161,7 +161,7 @@ fn delay(node: &Node, answer: PendingResponse) -> Exception {
     Exception::Delayed(number)
 }
 
-/// Answers [`Request::Delayed`].
+/// Handles [`DeltaRequest::Delayed`].
 pub(super) fn answer_delayed(node: &Node, number: u64) -> PendingResponse {
     match node.delayed.0.lock().get(&number) {
         Some(answer) => answer.clone().boxed(),

@@ -28,7 +28,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
     }
 }
 
-/// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
+/// Merges a peer's ACL users. The response includes all local users if their digest still differs from `theirs`.
 fn exchange_users(
     node: &Arc<Node>,
     records: &[UserRecord],

@@ -29,7 +29,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
                 .get(&from)
                 .is_some_and(|standing| !standing.live)
             {
-                // As long as only one of two takes the other for live, both may coordinate.
+                // Ping back at once: while only one of two nodes considers the other live, both may act as coordinator.
                 node.env.spawn(Box::pin(node.gossip.clone().ping(from)));
             }
             node.members.refresh(false);
@@ -38,7 +38,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
         ClusterRequest::Members(theirs) => {
             node.members.learn(&theirs);
             let mut members = node.members.membership();
-            // The peer may be about to admit a new node.
+            // Freeze the initial layout if the cluster holds data, since the peer may be about to admit a new node.
             node.layout.found(&mut members);
             now(Response::Members(members))
         }
@@ -55,7 +55,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
     }
 }
 
-/// The answer to a ping; with this node's outlook if the peer `can` read that.
+/// Builds the response to a ping.
 pub(super) fn pong(node: &Node, leased: Option<Leased>) -> Response {
     Response::Pong {
         digest: node.members.digest(),
@@ -66,7 +66,7 @@ pub(super) fn pong(node: &Node, leased: Option<Leased>) -> Response {
     }
 }
 
-/// Gives read leases to a peer that knows the same members, in the same lives, and the same layouts.
+/// Grants read leases to a peer, provided that both nodes agree on members, incarnations and layouts.
 fn give_leases(
     node: &Node,
     holder: NodeId,

@@ -100,8 +100,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
     }
 }
 
-/// Whether what was asked may not be begun any more: it waited in a buffer, or this process
-/// stood still, and the sender has told its client that the outcome is unknown.
+/// Whether the deadline for starting a request has passed, for example in a buffer or during a process pause. The sender has then
+/// reported an unknown outcome to its client.
 fn is_too_late(node: &Node, until_ms: Option<u64>) -> bool {
     until_ms.is_some_and(|until_ms| until_ms < node.env.uptime_ms())
 }

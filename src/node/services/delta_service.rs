@@ -49,14 +49,14 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
     }
 }
 
-/// A delta that is applied, and what its answer waits for.
+/// A delta that has been applied but not yet acknowledged.
 pub(super) struct Unanswered {
     pub response: Response,
     pub ticket: Ticket,
     region: Region,
-    /// Rows of which an earlier change did not arrive.
+    /// Rows for which this replica has missed an earlier update.
     missing: Vec<Bytes>,
-    /// Its term, if a read lease forbids to acknowledge it yet.
+    /// The delta's term, if the acknowledgement must wait for a read lease to expire.
     forbidden: Option<Term>,
 }
 
@@ -66,7 +66,7 @@ impl Unanswered {
     }
 }
 
-/// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away.
+/// Applies a delta regardless of its term. A delta for an unreachable owner is also stored as a hint.
 pub(super) fn apply_delta(
     node: &Node,
     request: &Request,
@@ -86,8 +86,8 @@ pub(super) fn apply_delta(
     judge(node, request, applied?)
 }
 
-/// The answer to a delta that was applied. If its coordinator was deposed or had not seen all versions, it reports that
-/// instead of a plain acknowledgement.
+/// Chooses the response to an applied delta: an acknowledgement, or a report that its coordinator was deposed or had not seen all
+/// versions.
 pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
     let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta)?);
     let (term, exact) = match request {
@@ -114,8 +114,8 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
     })
 }
 
-/// Adopts the term of a delta, or answers a later one. Call it after the delta was applied: a coordinator that is
-/// granted a later term from then on will read it.
+/// Adopts the term of a delta, or returns the later term that this node knows. Call it after applying the delta, so that any
+/// coordinator that is granted a later term afterwards reads the delta.
 fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {
@@ -125,8 +125,8 @@ fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     (term < known).then_some(known)
 }
 
-/// Acknowledges a delta once it is stored, whatever it shows to be missing was fetched from the sender, and no other
-/// node reads under a lease.
+/// Acknowledges a delta after storing it, fetching missed updates from the sender, and waiting for conflicting read leases to
+/// expire.
 pub(super) fn acknowledge(node: &Arc<Node>, from: NodeId, applied: Unanswered) -> PendingResponse {
     if applied.needs_only_its_commit() {
         return stored(node, applied.ticket, applied.response);

@@ -51,7 +51,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
     }
 }
 
-/// Answers with what `read` finds, given the directory of all backups and the name of one.
+/// Responds with the result of `read`, which receives the backup directory and the validated backup name.
 fn read_of_backup(
     node: &Arc<Node>,
     name: String,

@@ -1,5 +1,5 @@
-//! Intents that this node holds as an owner: it applies them when their coordinator reports the outcome, and asks for the outcome
-//! of those that stay. See rule 17 (intents).
+//! The intents that this node stores as an owner. It applies them when their coordinator reports the outcome, and requests the
+//! outcome of those that remain unresolved. See rule 17 (intents).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use crate::peer::response::{now, refused};
 use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
 use crate::replication::step::{self, acceptor, sloppy, verdict};
 
-/// The pause between two checks for intents that stay: while keys are locked for one, and otherwise.
+/// The interval between checks for unresolved intents: while one of them holds key locks, and otherwise.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 
-/// The intents that a task is concluding.
+/// The intents that a task is currently resolving.
 #[derive(Default)]
 pub(in crate::node) struct Concluding(Mutex<BTreeSet<Part>>);
 
-/// Answers [`Request::Step`].
+/// Handles [`Request::Step`].
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
         let transfers = node.coordinator.transfers().clone();
@@ -124,7 +124,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         }
         None => applying.await,
     };
-    // An intent that stays is concluded again later.
+    // An intent that could not be applied is kept and retried later.
     if is_done {
         let _ = step::forget(coordinator, &intent, committed);
     }

@@ -1,4 +1,4 @@
-//! Handles [`LargeRequest`]: lent requests and reports of progress.
+//! Handles [`LargeRequest`]: large requests that must be fetched from the sender, and progress reports.
 
 use std::sync::Arc;
 

@@ -48,8 +48,8 @@ impl Node {
         inbound::answer(self, from, request)
     }
 
-    /// Whether a request may take long before it takes effect: what comes after it, pings among them, must not wait for it.
-    /// Any command may, and so may what looks at many regions, since long work may hold one of them.
+    /// Whether handling a request may be slow, so that later requests such as pings must not wait for it. This covers all
+    /// commands, and requests that read many regions, since a long-running command may hold one of them.
     pub fn may_take_long(&self, request: &Request) -> bool {
         matches!(
             request,
@@ -83,8 +83,7 @@ impl RequestHandler for Node {
             .holding_one_of(|region| wants_rows_of(&request, region))
             .is_some()
         {
-            // Waiting for the script would block a thread; a peer that takes no answer for a loss
-            // asks others.
+            // Refuse, since waiting for the script would block a thread. The peer can ask other replicas.
             return refuse(PeerRefusal::HeldByScript);
         }
         if !self.coordinator.view.load().nodes.contains_key(&from)
@@ -135,14 +134,14 @@ fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
             | CommandRequest::Tally(_)
             | CommandRequest::Clear { .. },
         ) => None,
-        // The answer to such a request may have been lent before the removal was known here.
+        // The removed node may still be fetching a large response to a command that it forwarded.
         Request::Fetch(FetchRequest::Read(..) | FetchRequest::Enough(_)) => None,
         Request::Client(ClientRequest::Publish(_) | ClientRequest::Listening(_)) => None,
         _ => Some(Response::Refused(PeerRefusal::Removed)),
     }
 }
 
-/// Answers `done` once the store has what came before it.
+/// Responds with `done` once the store has committed all writes up to `ticket`.
 fn stored(node: &Node, ticket: Ticket, done: Response) -> PendingResponse {
     let committer = node.replica().committer().clone();
     if ticket <= committer.committed() {
@@ -170,7 +169,7 @@ fn respond_blocking<E: Display>(
     .boxed()
 }
 
-/// Whether a request can be answered whatever the store is like.
+/// Whether a request can be handled even if the store has failed.
 fn concerns_no_rows(request: &Request) -> bool {
     matches!(
         request,
@@ -196,7 +195,7 @@ fn concerns_no_rows(request: &Request) -> bool {
     )
 }
 
-/// Whether a request cannot be answered without the rows of a region. Commands look for themselves, and wait.
+/// Whether a request needs the rows of the region `held`. Forwarded commands are excluded, since they wait for their own locks.
 fn wants_rows_of(request: &Request, held: Region) -> bool {
     match request {
         Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&held.partition),

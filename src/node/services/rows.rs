@@ -1,6 +1,6 @@
-//! Answers to reads: what this node has of a row that the asker lacks, and the other way round.
+//! Handles quorum reads: reports how this replica's versions of a row differ from the requester's.
 //!
-//! An answer waits for the commit of what it tells, since the asker may count this node among those that have it.
+//! A response waits until the reported versions are committed, since the requester may count this node as storing them.
 
 use bytes::Bytes;
 
@@ -13,10 +13,10 @@ use crate::peer::response::{now, refused};
 use crate::peer::{PendingResponse, Response, RowQuestion};
 use crate::storage::Ticket;
 
-/// Most bytes of versions in one answer to several questions.
+/// The maximum bytes of values in one response to a batch of row reads.
 const ANSWER_BYTES: usize = 64 << 10;
 
-/// Answers [`Request::Row`](crate::peer::Request::Row).
+/// Handles [`SyncRequest::Row`](crate::peer::SyncRequest::Row).
 pub(super) fn answer_row(
     node: &Node,
     from: NodeId,
@@ -24,7 +24,7 @@ pub(super) fn answer_row(
     row: &Bytes,
     dots: &[Dot],
 ) -> PendingResponse {
-    // The peer would take the rows that this node has lost for never written.
+    // The peer would treat rows that this node has lost as never written.
     if node.replica().identity().is_amnesiac() {
         return now(Response::NonVoting);
     }
@@ -38,7 +38,7 @@ pub(super) fn answer_row(
     }
 }
 
-/// Answers [`Request::Rows`](crate::peer::Request::Rows).
+/// Handles [`SyncRequest::Rows`](crate::peer::SyncRequest::Rows).
 pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
     let (mut capacity, mut ticket) = (ANSWER_BYTES, Ticket::default());
     let answer = |question: &RowQuestion| {
@@ -58,7 +58,7 @@ pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResp
     stored(node, ticket, Response::Rows(answers))
 }
 
-/// None if the question has to wait, or would be refused.
+/// Compares one row. Returns `None` if the read would have to wait or would be refused.
 fn answer_at_once(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,

@@ -10,7 +10,7 @@ use crate::env::blocking;
 use crate::node::Node;
 use crate::peer::response::{now, refuse, refused};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{Described, rows_said};
+use crate::replica::{Described, described_row_count};
 use crate::replication::repair::throttle::{Work, to_read};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
@@ -75,7 +75,7 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
     let committer = node.replica().committer().clone();
     match node.replica().anti_entropy().snapshot(region) {
         Ok((snapshot, ticket)) => async move {
-            // Rows are read from the store later: it must have all that this clock says.
+            // The sync later reads rows from the store, so all writes that the snapshot's clock covers must be committed.
             match committer.wait(ticket).await {
                 Ok(()) => Response::Snapshot(snapshot),
                 Err(error) => refused(error),
@@ -96,7 +96,7 @@ fn compare(
     let node = node.clone();
     async move {
         let replica = node.replica().clone();
-        let read = to_read(rows_said(&key_ranges));
+        let read = to_read(described_row_count(&key_ranges));
         let permit = node.coordinator.throttle.permit(work).await;
         let page = node.coordinator.throttle.page(work);
         let compare = move || replica.anti_entropy().compare(region, &key_ranges, page);

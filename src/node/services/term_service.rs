@@ -26,8 +26,8 @@ pub(super) fn answer(node: &Arc<Node>, request: TermRequest) -> PendingResponse 
     }
 }
 
-/// Grants terms unless later ones are known, once no read lease forbids it. A node that may have forgotten a grant, or what
-/// was acknowledged, grants nothing that counts.
+/// Grants the claimed terms unless later ones are known, and responds once conflicting read leases have expired. A node that may
+/// have lost grants or acknowledged writes responds as non-voting.
 fn grant(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
     match node.replica().terms().grant(claims) {
         Ok((_, ticket)) if node.replica().identity().is_amnesiac() => {

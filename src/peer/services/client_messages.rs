@@ -8,19 +8,19 @@ use crate::peer::codec::{Compact, messages};
 messages! {
     #[derive(Debug, Clone)]
     pub enum ClientRequest: "request" {
-        /// A message for your subscribers.
+        /// Delivers a published message to the receiver's subscribers.
         32 => Publish(news: News),
-        /// Which subscriptions does your node have?
+        /// Queries the receiver's subscriptions, for `PUBSUB`.
         33 => Listening(question: Listening),
-        /// Which keys have changed, from this position of your key log on? Without one: where does the log end?
+        /// Reads the receiver's log of changed keys from a position. `None` requests the position of the log's end.
         72 => KeyLog(from: Option<u64> as Compact),
-        /// About the scripts that you keep, or run.
+        /// A notice about the receiver's cached or running scripts.
         38 => Scripts(notice: Notice),
-        /// Take in these users.
+        /// Sends ACL users for the receiver to merge.
         48 => Users {
-            /// Some of mine, or all.
+            /// Some or all of the sender's users.
             records: Vec<UserRecord>,
-            /// My digest, if you are to answer with all of yours where your own is another.
+            /// The digest of the sender's users. If it is set and differs after the merge, the receiver returns all its users.
             digest: Option<u128>,
         },
     }

@@ -7,37 +7,38 @@ use crate::peer::codec::{Codec, Trailing, codec, messages, read_if};
 messages! {
     #[derive(Debug, Clone)]
     pub enum ClusterRequest: "request" {
-        /// I am here; this is the digest of the members I know, and how I am.
+        /// A heartbeat that carries the sender's membership digest and health.
         1 => Ping {
             /// Digest of the membership.
             digest: Digest,
             health: Health,
-            /// The sender takes the receiver for live.
+            /// Whether the sender considers the receiver live.
             sees_you: bool,
-            /// What it sees. A node of 0.2.0 that has no record of the receiver leaves it out.
+            /// The sender's uptime, and the members that it considers unavailable. Version 0.2.0 omits this for an unknown
+            /// receiver.
             outlook: Option<Outlook> as Trailing,
-            /// Give me read leases under these terms.
+            /// The partitions and terms for which the sender requests read leases.
             leases: Vec<(Partition, Term)> as TrailingLeases,
         },
-        /// These are the members I know.
+        /// Sends the sender's membership for the receiver to merge.
         2 => Members(members: Membership),
-        /// When did you last hear of this node?
+        /// Asks how long ago the receiver last had a response from `node`.
         18 => Probe {
             node: NodeId,
-            /// Its last life that is meant: a node that knows of a later one has heard nothing of it.
+            /// The latest incarnation of interest. A receiver that knows a later one reports no contact.
             incarnation: u64,
         },
-        /// How are you? For an operator who looks at the whole cluster.
+        /// Requests the receiver's status, for a cluster-wide report to an operator.
         39 => Describe,
-        /// How full are you?
+        /// Requests the receiver's data size and limits, for eviction.
         69 => Fill {
-            /// My clients are running out of credit: evict now.
+            /// Whether to start evicting at once, because writes on the sender are about to stall.
             is_urgent: bool,
         },
     }
 }
 
-// Only a ping that has an outlook may ask for leases.
+// Both fields are optional and trailing, so a ping can encode `leases` only if it encodes `outlook`.
 codec!(
     TrailingLeases for Vec<(Partition, Term)>,
     |leases, out| if !leases.is_empty() { leases.put(out) },

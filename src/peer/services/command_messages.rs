@@ -13,49 +13,51 @@ use crate::peer::{Awaited, FailoverUpdate, IdempotencyId, StepOptions};
 messages! {
     #[derive(Debug, Clone)]
     pub enum CommandRequest: "request" {
-        /// Visible keys of a region from a token on.
+        /// Lists the visible keys of a region in token order.
         11 => Scan {
             region: Region,
-            /// First token.
+            /// The token at which the scan starts.
             from: u64,
-            /// About how many.
+            /// The approximate number of keys to return.
             count: u32,
-            /// Only those that are of this kind.
+            /// Restricts the scan to keys of this type.
             of: Option<Kind> as KindOrAny,
         },
-        /// Tallies of regions.
+        /// Requests the total key counts of these regions.
         12 => Tally(regions: Vec<Region>),
-        /// A client of mine waits for keys that you coordinate: answer when its turn has come, with the number of the key.
+        /// Registers a blocked client with the coordinator of its keys. The response arrives when the client can be served, and
+        /// holds the index of the key.
         34 => Await(awaited: Awaited),
-        /// It waits no more: its number.
+        /// Unregisters the blocked client with this id.
         35 => Leave(waiter: u64),
-        /// From 0.2.0 only: have you heard of this idempotent write, and what was the reply?
+        /// Sent only by version 0.2.0: asks whether the write with this idempotency id was executed, and for its reply.
         41 => IdempotencyId(number: u64),
-        /// From 0.2.0 only: about a script that one of us finishes if the other ends in the middle of it.
+        /// Sent only by version 0.2.0: updates the log with which another node finishes a script after a crash.
         42 => FailoverLog(update: FailoverUpdate),
     }
     irregular(put_with_deadline, read_with_deadline) {
-        /// A command whose coordinator you are, as it came from the client.
+        /// Forwards a client's command to its coordinator.
         3 | 43 | 62 | 63 => Execute {
-            /// How often it was forwarded, this time included.
+            /// How many times the command has been forwarded, including this time.
             hops: u8,
             /// The client's database.
             db: Db,
             /// The client's quorums.
             quorum: Quorum,
-            /// Name and arguments.
+            /// The command name and its arguments.
             args: Vec<Bytes>,
             /// The id of a write that a node of 0.2.0 may resend.
             idempotency_id: Option<IdempotencyId>,
-            /// Until when it may be begun, as your clock shows it.
+            /// The deadline for starting the command, in milliseconds of the receiver's uptime.
             until_ms: Option<u64>,
-            /// The default, unless all members have [steps](crate::cluster::STEPS).
+            /// Options for running the command as a step. Left at the default unless all members support
+            /// [steps](crate::cluster::STEPS).
             step: StepOptions,
         },
-        /// Clear these regions, as their coordinator.
+        /// Asks the coordinator of these regions to delete all their keys.
         13 | 44 => Clear {
             regions: Vec<Region>,
-            /// Until when it may be begun, as your clock shows it.
+            /// The deadline for starting the deletion, in milliseconds of the receiver's uptime.
             until_ms: Option<u64>,
         },
     }
@@ -67,7 +69,7 @@ codec!(
     |reader| Some(reader.u8()?).filter(|kind| *kind != u8::MAX).map(read_kind).transpose()?
 );
 
-/// The number of the request shows which of its optional fields follow.
+/// Encodes an `Execute` or `Clear` request. The message number indicates which optional fields are present.
 fn put_with_deadline(request: &CommandRequest, out: &mut BytesMut) {
     let CommandRequest::Clear { regions, until_ms } = request else {
         return put_execute(request, out, |out, arg| arg.put(out));
@@ -95,7 +97,7 @@ fn read_with_deadline(number: u8, reader: &mut Reader) -> Decoded<CommandRequest
     })
 }
 
-/// Appends a [`CommandRequest::Execute`], each argument as `put_argument` does.
+/// Encodes a [`CommandRequest::Execute`], using `put_argument` for each argument.
 pub(in crate::peer) fn put_execute(
     request: &CommandRequest,
     out: &mut BytesMut,

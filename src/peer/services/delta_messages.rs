@@ -13,41 +13,40 @@ use crate::peer::codec::{Codec, FieldFormat, Trailing, codec, messages};
 messages! {
     #[derive(Debug, Clone)]
     pub enum DeltaRequest: "request" {
-        /// A delta of a region whose `owner` is away: apply it, and keep it as a hint.
+        /// Asks a stand-in to apply a delta, and to store it as a hint for the unreachable `owner`.
         15 => Keep {
-            /// The owner that the hint is for.
             owner: NodeId,
-            /// Whether live versions that it did not see are to be told.
+            /// Whether to report a conflict if a row has live versions that the writer did not see.
             conditional: bool,
             delta: Delta as WithReply,
         },
-        /// The next changes of my stream.
+        /// The next batch of the sender's replication stream.
         54 => Changes(batch: ChangeBatch),
-        /// What became of the change that you have delayed under this number?
+        /// Requests the result of a batched change that the receiver reported as delayed under this id.
         55 => Delayed(number: u64),
-        /// Have you seen this dot; and, if asked for, is it on your disk?
+        /// Asks whether the receiver has stored the write with this dot.
         14 => Has {
             region: Region,
             dot: Dot,
-            /// Wait until it is synced.
+            /// Whether to respond only after the write is synced to disk.
             synced: bool,
         },
     }
     irregular(put_apply, read_apply) {
-        /// A delta of a region that you own.
+        /// Asks an owner to apply a delta.
         4 => Apply {
             delta: Delta,
-            /// The coordinator's term; none where it does not matter (repairs, hints, what has expired).
+            /// The coordinator's term; `None` for repairs, hints and expiry, which need no term.
             term: Option<Term>,
-            /// Whether live versions that it did not see are to be told.
+            /// Whether to report a conflict if a row has live versions that the writer did not see.
             conditional: bool,
-            /// It was made, or stands, under the term as a strict write.
+            /// Whether the delta counts as a strict-quorum write under `term`.
             exact: bool,
         },
     }
 }
 
-/// The number of [`Request::Apply`].
+/// The message number of [`DeltaRequest::Apply`].
 pub(in crate::peer) const APPLY: u8 = 4;
 const CONDITIONAL: u8 = 1;
 const EXACT: u8 = 2;
@@ -77,7 +76,7 @@ fn read_apply(_number: u8, reader: &mut Reader) -> Decoded<DeltaRequest> {
     })
 }
 
-// The reply is optional, so a delta comes last in its message.
+// A delta may end with an optional client reply, so it must be the last field of its message.
 codec!(
     WithReply for Delta,
     |delta, out| {

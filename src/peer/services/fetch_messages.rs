@@ -9,33 +9,31 @@ use crate::storage::backup::FramePosition;
 messages! {
     #[derive(Debug, Clone)]
     pub enum FetchRequest: "request" {
-        /// The next elements of the long reply of this number.
+        /// Requests the next elements of the long reply with this id.
         36 => Part(number: u64),
-        /// These bytes of the loan of this number.
+        /// Requests a byte range of the loan with this id.
         51 => Read(number: u64, range: Range<usize> as StartAndLength),
-        /// No more of it, or of the loan of this number.
+        /// Releases the long reply or loan with this id.
         37 => Enough(number: u64),
-        /// Do a step of an export of mine.
+        /// Runs one operation on the receiver's feed for an export.
         49 => Feed {
-            /// Which export.
+            /// The id of the export.
             number: u64,
             step: FeedStep,
         },
-        /// Which files of this backup are in your data directory?
+        /// Lists the files of the named backup in the receiver's data directory.
         60 => BackupCatalog(name: String),
-        /// What lies at this place of one of your files of a backup?
+        /// Reads one frame of a backup file on the receiver.
         47 => Backup {
-            /// Which backup.
             name: String,
-            /// Which file of it, from 0 on.
+            /// The zero-based index of the file in the backup.
             number: u32,
-            /// Where a frame begins.
             place: FramePosition,
         },
     }
 }
 
-/// Most bytes of a loan that are handed out at once.
+/// The maximum number of bytes that one [`FetchRequest::Read`] returns.
 const MAX_PART_BYTES: usize = 4 << 20;
 
 codec!(

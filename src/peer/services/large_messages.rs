@@ -8,16 +8,15 @@ use crate::peer::codec::messages;
 messages! {
     #[derive(Debug, Clone)]
     pub enum LargeRequest: "request" {
-        /// A large request: fetch it from me.
+        /// Announces a large request, which the receiver must fetch from the sender in parts.
         50 => Lent {
-            /// Its encoding.
+            /// The handle for fetching the encoded request.
             loan: Loan,
-            /// The region that it is about.
             region: Region,
-            /// The keys of its delta; none if it carries a command.
+            /// The keys that the request's delta changes; `None` if the request is a command.
             keys: Option<KeySet>,
         },
-        /// I am busy with something large in these regions, and getting on.
+        /// Reports that large work in these regions is making progress, so that the receiver extends its timeouts.
         52 => Progress(regions: Vec<Region>),
     }
 }

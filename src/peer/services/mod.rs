@@ -5,13 +5,13 @@
 //! Request::Sync(SyncRequest::Pull(region)) ─▶ put ─▶ 17 · region ─▶ read ─▶ the service that has number 17 ─▶ Response
 //! ```
 //!
-//! All services share one range of numbers, so the service itself takes no byte. Steps and servers have one number each,
-//! and a second byte identifies the request.
+//! All services share one range of message numbers, so no byte identifies the service. [`StepRequest`] and [`ServerRequest`] have
+//! one number each, followed by a byte for the variant.
 //!
 //! Request 9 and response 10, which compared whole leaves, are retired: their numbers are never reused.
 //!
-//! A node of 0.2.0 that has no record of its peer leaves out what needs a feature bit: the outlook of a ping, the last fields
-//! of a delta. These shorter forms are still read.
+//! A node of version 0.2.0 that does not know its peer omits the fields that need a feature bit: `outlook` in a ping, and the
+//! last fields of a delta. The decoder accepts these shorter forms.
 
 mod client_messages;
 mod cluster_messages;
@@ -46,7 +46,7 @@ use crate::peer::codec::{Codec, Variants};
 const STEP: u8 = 61;
 const SERVER: u8 = 66;
 
-/// What one node asks of another.
+/// A request from one node to another.
 #[derive(Debug, Clone)]
 pub enum Request {
     Cluster(ClusterRequest),
@@ -62,8 +62,8 @@ pub enum Request {
 }
 
 impl Request {
-    /// Appends number and content, for a peer that has these [features](crate::cluster::FEATURES). All supported versions
-    /// have the same ones today.
+    /// Encodes the request for a peer with these [features](crate::cluster::FEATURES). The encoding is the same for all supported
+    /// versions.
     pub fn put(&self, _features: u64, out: &mut BytesMut) {
         match self {
             Request::Cluster(request) => request.put(out),
@@ -121,7 +121,7 @@ mod tests {
     use crate::replica::Tally;
 
     #[test]
-    fn no_two_services_share_a_number() {
+    fn no_two_services_share_a_message_number() {
         for number in 0..=u8::MAX {
             let services = [
                 number == STEP,
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_arrives_as_it_was_sent() {
+    fn quorum_of_a_forwarded_command_round_trips() {
         for strict in [None, Some(false), Some(true)] {
             for (read, write, report) in [(None, Some(2), true), (Some(3), None, false)] {
                 let quorum = Quorum {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tally_arrives_as_it_was_sent_and_not_cut_short() {
+    fn tally_response_round_trips_and_is_rejected_when_truncated() {
         let tally = Tally {
             keys: 1,
             expiring: 2,

@@ -1,4 +1,4 @@
-//! What the servers of two nodes tell each other, so that their clients see one Redis.
+//! Requests that share settings, subscribers, monitors and pauses between nodes, so that clients see one Redis server.
 
 use bytes::Bytes;
 
@@ -10,64 +10,59 @@ messages! {
     /// A request to a peer that announces [`SHARED_STATE`](crate::cluster::SHARED_STATE).
     #[derive(Debug, Clone)]
     pub enum ServerRequest: Wire {
-        /// Merge these settings, and answer with all of yours unless they then have this digest.
+        /// Sends settings to merge. The receiver returns all its settings if their digest then differs from `digest`.
         1 => Settings {
-            /// All of mine, or none.
+            /// All of the sender's settings, or none to compare digests only.
             records: Vec<SettingRecord>,
-            /// The digest of all of mine.
+            /// The digest of all the sender's settings.
             digest: u128,
         },
-        /// Numbers of my subscribers. The answer is 1, or 0 if an earlier update is missing.
+        /// Updates the sender's subscriber counts. The response is 1, or 0 if an earlier update is missing.
         2 => Subscribers {
-            /// What has changed.
             update: CountUpdate,
         },
-        /// I have started: send me the numbers of your subscribers, then answer.
+        /// Sent at startup: asks the receiver to send its subscriber counts before it responds.
         3 => SendSubscribers,
-        /// Show these lines to your monitors.
+        /// Delivers formatted lines to the receiver's `MONITOR` clients.
         4 => Monitored {
-            /// As `MONITOR` prints them.
             lines: Vec<Bytes>,
         },
-        /// `CLIENT PAUSE`.
+        /// Applies `CLIENT PAUSE` on the receiver.
         5 => Pause {
-            /// For how long.
             ms: u64,
-            /// Whether reads go on.
             only_writes: bool,
         },
-        /// `CLIENT UNPAUSE`.
+        /// Applies `CLIENT UNPAUSE` on the receiver.
         6 => Unpause,
     }
 }
 
 messages! {
-    /// What clients listen to.
+    /// The target of a subscription.
     #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Topic: Wire {
-        /// `MONITOR`.
+        /// The command stream of `MONITOR`.
         1 => Commands,
         /// A channel or shard channel.
         2 => Channel {
-            /// Of its name and kind. A collision would falsify a count, and no delivery.
+            /// The hash of the channel's name and kind. A collision affects subscriber counts, but not delivery.
             hash: u64,
         },
-        /// All channels that a pattern fits. Patterns sort last.
+        /// All channels that match a pattern. Patterns sort last.
         3 => Pattern {
-            /// The pattern.
             glob: Bytes,
         },
     }
 }
 
-/// One of a series of updates, which together give the numbers of a node's subscribers.
+/// An incremental update of a node's subscriber counts.
 #[derive(Debug, Clone)]
 pub struct CountUpdate {
-    /// The random id of the series.
+    /// The random id of the series of updates.
     pub series: u64,
-    /// Its place in the series. Number 0 replaces all that was known.
+    /// The sequence number in the series. Update 0 replaces all earlier counts.
     pub number: u64,
-    /// How many subscribers some topics have now.
+    /// The current subscriber count of each listed topic.
     pub counts: Vec<(Topic, usize)>,
 }
 

@@ -17,50 +17,49 @@ use crate::resp::Reply;
 /// How a forwarded command is to run as a step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepOptions {
-    /// It may use keys of any region. The coordinator of its first key runs it.
+    /// Whether the command may use keys of any region. The coordinator of its first key runs it.
     pub any_keys: bool,
-    /// It may select no other database.
+    /// Whether the command is forbidden to select another database.
     pub one_database: bool,
-    /// Set if its sender will ask for the outcome when no answer comes.
+    /// Set if the sender will query the outcome when no response arrives.
     pub attempt: Option<Attempt>,
 }
 
-/// One sending of a forwarded write. See rule 19 (attempts).
+/// One attempt to forward a write to its coordinator. See rule 19 (attempts).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
-    /// Identifies it.
     pub number: u64,
-    /// The only term under which it may run.
+    /// The only term under which the write may run.
     pub term: Term,
 }
 
 messages! {
-    /// A request about steps.
+    /// A request of the protocol that commits steps atomically.
     #[derive(Debug, Clone)]
     pub enum StepRequest: Wire {
         /// To an owner: store an intent.
         1 => Accept { intent: Intent },
         /// To an owner: apply an intent if its step has `committed`, and remove it.
         2 => Conclude { id: Part, committed: bool },
-        /// To an owner: grant these terms, then send the fences and intents of their partitions, in one database or in all.
+        /// To an owner: grant these terms, then return the fences and intents of their partitions, for one database or for all.
         3 => Gather { db: Option<Db>, claims: Vec<(Partition, Term)> },
-        /// To an owner: store fences, and the intents that they keep.
+        /// To an owner: store a new coordinator's decisions on earlier terms (fences), and the intents that survive them.
         4 => Fence { fences: Vec<(Region, Fence)>, intents: Vec<Intent> },
-        /// To a coordinator: are these parts chosen?
+        /// To a coordinator: report whether consensus has chosen these parts of a step.
         5 => Judge { parts: Vec<Part> },
         /// To a coordinator: fence a region with a later term than this one.
         6 => Supersede { region: Region, term: Term },
-        /// To an owner: which steps include this attempt of a forwarded command?
+        /// To an owner: return the steps that include this attempt of a forwarded command.
         7 => Recall { attempt: u64 },
-        /// To a coordinator that takes part in the step of this number, which `runner` evaluates.
+        /// To a participating coordinator: perform `action` for a step that the node `runner` evaluates.
         8 => Participate { runner: NodeId, step: u64, action: Action },
-        /// To a runner: is it still at work on this step?
+        /// To the node that evaluates a step: report whether the step is still running.
         9 => IsRunning { step: u64 },
-        /// To a coordinator: apply the sloppy parts of a committed step in these regions, and copy them to `quorum`.
+        /// To a coordinator: apply a committed step's sloppy-quorum writes in these regions, and replicate them to `quorum`.
         11 => Deliver { intent: Intent, regions: Vec<Region>, quorum: Quorum },
-        /// To a node that stores sloppy parts: remove them.
+        /// To a node that stores a sloppy-quorum intent: remove it, since its writes are delivered.
         12 => Delivered { id: Part },
-        /// To an owner: does it issue the dots of this actor, and remember all that it has written?
+        /// To an owner: report whether it writes under this actor id and has lost none of those writes.
         13 => IsActor { actor: ActorId },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
@@ -68,27 +67,29 @@ messages! {
 }
 
 messages! {
-    /// What a runner asks of a participant.
+    /// A request from the node that evaluates a step to a participating coordinator.
     #[derive(Debug, Clone)]
     pub enum Action: Wire {
-        /// Join the step: lock the keys of these queries, and answer them. The locks are `shared` if the step cannot write.
+        /// Join the step: lock the keys of these queries, and return their results. The locks are `shared` if the step cannot
+        /// write.
         1 => Lock { waits: bool, shared: bool, quorum: Quorum, queries: Vec<Query> },
         /// Join a step that clears these regions, and fence them.
         8 => TakeOver { regions: Vec<Region> },
-        /// Wait for a lock on all keys, and name those of these regions that were ever written.
+        /// Wait for a lock on all keys, and report which of these regions were ever written.
         9 => LockAll { regions: Vec<Region> },
-        /// Answer more queries, if their keys are locked for the step or are free.
+        /// Run further queries, if their keys are locked by this step or are unlocked.
         2 => Read { queries: Vec<Query> },
-        /// Issue so many dots in these regions, and confirm the terms of all others that were read. A step that `grows` needs room.
+        /// Issue the given number of dots in each region, and confirm the terms of the other regions that were read. A step that
+        /// `grows` the data needs free space.
         3 => Reserve { counts: Vec<(Region, u64)>, grows: bool },
-        /// Have the owners accept these intents.
+        /// Replicate these intents to the owners.
         4 => Prepare { intents: Vec<Intent> },
-        /// Apply them, release the locks, reach `quorum`, and serve the clients that wait for the keys of the head rows in `fed`.
-        /// If the step's command is `blocking`, its client may be one of them.
+        /// Apply the prepared intents, release the locks, wait for `quorum`, and serve the clients blocked on the keys in `fed`
+        /// (given as head rows). If the command is `blocking`, its own client may be among them.
         5 => Commit { quorum: Quorum, fed: Vec<Bytes>, blocking: bool },
-        /// Confirm the terms of what was read, and release the locks.
+        /// Confirm the terms of the regions that were read, and release the locks.
         6 => Confirm,
-        /// The runner gives up. A participant that has prepared finds the outcome by itself.
+        /// Abandon the step. A participant that has prepared determines the outcome itself.
         7 => Leave,
     }
 }
@@ -97,15 +98,15 @@ messages! {
     /// A read of one key's rows.
     #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Query: Wire {
-        /// A row. With a head row come the elements of a small collection.
+        /// Reads one row. For the head row of a small collection, the elements are returned too.
         1 => Row { row: Bytes },
-        /// Up to `limit` rows of `[row, to)`, and about so many `bytes`.
+        /// Reads the rows in `[row, to)`, up to `limit` rows and approximately `bytes` bytes.
         2 => Range { row: Bytes, to: Bytes, descends: bool, limit: usize, bytes: usize },
-        /// The rank of a row.
+        /// Reads the rank of a row in its collection.
         3 => Rank { row: Bytes },
-        /// The row of the same key and tag that has this rank.
+        /// Reads the row at `rank` among the rows with the same key and tag as `row`.
         4 => AtRank { row: Bytes, rank: u64 },
-        /// Bytes of the paged value `id` of a head row.
+        /// Reads a byte range of the large value `id` that belongs to `row`.
         5 => Pages { row: Bytes, id: u64, start: usize, end: usize },
     }
 }
@@ -118,7 +119,7 @@ messages! {
         1 => Rows { from: Bytes, to: Bytes, rows: Vec<(Bytes, Arc<Cell>)> },
         /// The correction to the `WATCH` fingerprint of a key.
         2 => DigestOffset { head: Bytes, offset: u128 },
-        /// The step is to delete the expired keys that it meets in this region.
+        /// The step should delete the expired keys that it encounters in this region.
         6 => Reapable { region: Region },
         /// Answers [`Query::Rank`].
         3 => Rank { row: Bytes, rank: u64 },
@@ -130,16 +131,16 @@ messages! {
 }
 
 messages! {
-    /// What is known of some parts. The verdict on several sets of parts is the greatest of theirs.
+    /// The consensus state of some parts of a step. States combine by taking the maximum.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum PartState: Wire {
-        /// All are chosen.
+        /// Consensus has chosen all the parts.
         1 => Chosen,
-        /// One is not decided yet, or its coordinator cannot be reached.
+        /// Some part is undecided, or its coordinator is unreachable.
         2 => Open,
-        /// One will never be chosen.
+        /// Some part will never be chosen, so the step cannot commit.
         3 => Rejected,
-        /// One has been applied, so the step has committed.
+        /// Some part has been applied, so the step has committed.
         4 => Committed,
     }
 }
@@ -147,13 +148,12 @@ messages! {
 /// An owner's answer to [`StepRequest::Gather`].
 #[derive(Debug, Clone)]
 pub struct Gathered {
-    /// Whether it counts in quorums.
+    /// Whether the owner counts in quorums.
     pub votes: bool,
-    /// Its fences.
     pub fences: Vec<(Region, Fence)>,
-    /// Its intents.
     pub intents: Vec<Intent>,
-    /// The digests of its rows and clocks after those were read, if one database was asked for.
+    /// The digests of each region's rows and clock, taken after the intents were read. Present only if one database was
+    /// requested.
     pub digests: Vec<(Region, (u128, u64))>,
 }
 
@@ -161,17 +161,18 @@ messages! {
     /// The answer to a [`StepRequest`].
     #[derive(Debug, Clone)]
     pub enum StepResponse: Wire {
-        /// It is done and stored.
+        /// The request was executed, and its changes are stored.
         1 => Done,
-        /// It may not have been done, or does not count. Also stands for an answer that never came.
+        /// The request may not have been executed, or does not count towards a quorum. Also represents a missing response.
         2 => Declined,
-        /// Later terms are known.
+        /// The responder knows these later terms.
         3 => Deposed { terms: Vec<(Partition, Term)> },
         /// Answers [`StepRequest::Gather`].
         4 => Gathered { gathered: Gathered },
         /// Answers [`StepRequest::Judge`].
         5 => Judged { verdict: PartState },
-        /// Parts and encoded replies of the steps that include an attempt. None is missing of the last `complete_ms`.
+        /// The parts and encoded replies of the steps that include an attempt. The list is complete for the last `complete_ms`
+        /// milliseconds.
         6 => Recalled {
             committed: Option<(Part, Bytes)>,
             open: Vec<(Vec<Part>, Bytes)>,
@@ -179,9 +180,9 @@ messages! {
         },
         /// Another step holds a key.
         7 => Contended,
-        /// The step waits for its keys in a queue that moves. It keeps its place if the request is repeated.
+        /// The step waits in a lock queue that is making progress. It keeps its position if the request is repeated.
         11 => Queued,
-        /// What was read, and where the dots of its regions begin.
+        /// The query results, and the term and next dot of each region that was read.
         8 => Read { regions: Vec<(Region, (Term, DotSource))>, found: Vec<Found> },
         /// The result of a forwarded step that has written to several regions.
         10 => Wrote { reply: Reply, dots: Vec<(Region, Dot)> },
@@ -191,7 +192,7 @@ messages! {
 }
 
 impl StepRequest {
-    /// The intents that it carries.
+    /// Returns the intents that the request carries.
     pub fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
             StepRequest::Accept { intent } | StepRequest::Deliver { intent, .. } => {
@@ -208,7 +209,7 @@ impl StepRequest {
 }
 
 impl StepResponse {
-    /// A region from which it has rows.
+    /// Returns the first region of a `Read` response.
     pub fn region(&self) -> Option<Region> {
         match self {
             StepResponse::Read { regions, .. } => regions.first().map(|(region, _)| *region),
@@ -216,7 +217,7 @@ impl StepResponse {
         }
     }
 
-    /// About how many bytes of rows it has.
+    /// Returns the approximate size of the response's data in bytes.
     pub fn weight(&self) -> usize {
         match self {
             StepResponse::Wrote { reply, .. } => reply.weight(),
@@ -227,7 +228,7 @@ impl StepResponse {
 }
 
 impl Query {
-    /// A row key that identifies its key.
+    /// Returns the row key of the query, which identifies the key being read.
     pub fn row(&self) -> &Bytes {
         let (Query::Row { row }
         | Query::Range { row, .. }
@@ -239,7 +240,7 @@ impl Query {
 }
 
 impl Found {
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     pub fn weight(&self) -> usize {
         let of_row = |(row, cell): &(Bytes, Arc<Cell>)| {
             64 + row.len() + cell.texts().map(|text| text.weight()).sum::<usize>()

@@ -14,52 +14,52 @@ use crate::replica::Described;
 messages! {
     #[derive(Debug, Clone)]
     pub enum SyncRequest: "request" {
-        /// These are the dots of my cell of a row: what do I lack, what of it is gone, what have you not seen?
+        /// Compares one row. The response lists the versions that the sender lacks, and which of the sender's dots the receiver
+        /// has superseded or not seen.
         5 => Row {
             region: Region,
             /// Encoded row key.
             row: Bytes,
-            /// My dots.
+            /// The dots of the sender's live versions of the row.
             dots: Vec<Dot>,
         },
-        /// Several [`Request::Row`]s.
+        /// A batch of [`SyncRequest::Row`] requests.
         56 => Rows(questions: Vec<RowQuestion>),
-        /// Roots of your regions of these partitions, with a hash of their clocks.
+        /// Requests the Merkle root and clock hash of each region in these partitions.
         6 => Roots(partitions: Vec<Partition>),
-        /// What you know of a region, as of now: the beginning of a sync.
+        /// Starts a sync by requesting a snapshot of the region's clock and other metadata.
         7 => Snapshot(region: Region),
-        /// Leaf hashes under these branches of a region's tree.
+        /// Requests the leaf hashes under these branches of a region's Merkle tree.
         8 => Leaves {
             region: Region,
-            /// Numbers of branches.
             branches: Vec<u8>,
         },
-        /// This is what I have in some key ranges of a region, ascending: what do you have that is not in them?
+        /// Describes the sender's rows in some key ranges, and requests the rows that differ on the receiver.
         40 => Compare {
             region: Region,
-            /// What I have.
+            /// The key ranges in ascending order, each with a digest or with hashes of the sender's rows.
             key_ranges: Vec<Described> as SharedPrefixes,
-            /// Commands wait for it.
+            /// Whether the sync is a catch-up that client commands wait for, rather than background repair.
             catch_up: bool as CompareFlags,
         },
-        /// Which of these versions live in these leaves of a region, and where?
+        /// Asks which of the given versions are live on the receiver, and in which rows.
         45 => Held {
             region: Region,
-            /// In which leaves.
+            /// The Merkle tree leaves to search.
             leaves: BTreeSet<u16>,
-            /// Encoded row key to go on from.
+            /// The encoded row key at which the search resumes.
             from: Bytes,
-            /// Which versions.
+            /// The dots of the versions to search for.
             due: Clock,
         },
-        /// Is the region still the one that I began to sync with?
+        /// Requests the incarnation of a region, to detect that the region was dropped during a sync.
         10 => Incarnation(region: Region),
-        /// Pull this region from me: I am about to forget it.
+        /// Asks an owner to pull a region from the sender, for example before the sender drops its copy.
         17 => Pull(region: Region),
     }
 }
 
-/// Flags of [`Request::Compare`]. Without the second, 0.2.0 does not say in which key range its answer ended.
+/// Flags of [`SyncRequest::Compare`]. Version 0.2.0 reports in which key range its response ended only if `NAME_THE_END` is set.
 const CATCH_UP: u8 = 1;
 const NAME_THE_END: u8 = 2;
 

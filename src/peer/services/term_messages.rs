@@ -7,11 +7,11 @@ use crate::peer::codec::messages;
 messages! {
     #[derive(Debug, Clone)]
     pub enum TermRequest: "request" {
-        /// I claim these terms: grant them unless you know later ones, and say what you know then.
+        /// Claims terms. The receiver grants each unless it knows a later one, and returns its latest terms.
         16 => Claim(terms: Vec<(Partition, Term)>),
-        /// Under which terms were these written, as far as you were told?
+        /// Asks under which terms the writes with these dots were made.
         46 => Written { region: Region, dots: Vec<Dot> },
-        /// In which of these partitions, and under which terms, have you large writes that are not acknowledged yet?
+        /// Asks in which of these partitions, and under which terms, the receiver has unacknowledged large writes.
         53 => Writing(partitions: Vec<Partition>),
     }
 }

@@ -4,7 +4,7 @@ use bytes::BufMut;
 
 use super::RdbVersion;
 
-/// The total length, the number of items, and the end mark.
+/// A listpack's overhead: total length, item count and terminator.
 const FRAME_BYTES: usize = 4 + 2 + 1;
 
 /// Item lengths that servers before Redis 8.8 and Valkey 9.1 write with a needless leading zero. Readers derive the width
@@ -17,7 +17,7 @@ pub(super) struct Listpack {
     items: Vec<u8>,
     count: usize,
     pads: bool,
-    /// Whether it has one of [`PADDED_LENGTHS`] in the older form.
+    /// Whether an item has one of the [`PADDED_LENGTHS`] in the older, padded encoding.
     pub is_legacy: bool,
 }
 
@@ -84,7 +84,7 @@ impl Listpack {
         let length = FRAME_BYTES + self.bytes() + rest.bytes();
         super::put_length(out, length as u64);
         out.put_u32_le(length as u32);
-        // The highest number stands for "unknown".
+        // A count of `u16::MAX` means "unknown".
         out.put_u16_le(u16::try_from(self.count + rest.count).unwrap_or(u16::MAX));
         out.put_slice(&self.items);
         out.put_slice(&rest.items);

@@ -10,14 +10,14 @@ use crate::rdb::module::{DOUBLE, END, STRING, UNSIGNED, id_of};
 const MODULE: u8 = 7;
 
 impl EncodedValue {
-    /// A document as text, which RedisJSON loads from version 2.0 on.
+    /// Encodes a JSON document as text, which RedisJSON 2.0 and later can load.
     pub fn json(text: &[u8]) -> EncodedValue {
         let mut fields = Fields::default();
         fields.string(text);
         fields.finish(Kind::Json, 3)
     }
 
-    /// A filter, with the bit array of each layer.
+    /// Encodes a Bloom filter from its header and the bit array of each layer.
     pub fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> EncodedValue {
         let mut fields = Fields::default();
         fields.integer(header.total(|layer| layer.items));
@@ -53,7 +53,7 @@ impl Fields {
     }
 
     fn string(&mut self, value: &[u8]) {
-        // With room for the fields that follow, which would otherwise double a large buffer.
+        // Reserve space for the following fields too, or they would double a large buffer.
         self.0.reserve(value.len() + 64);
         self.0.push(STRING);
         put_string(&mut self.0, value);

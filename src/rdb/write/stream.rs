@@ -15,16 +15,16 @@ const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVITY: u8 = 21;
 const STREAM_OF_REDIS_8: u8 = 27;
 
-/// The size of a node: Redis' defaults.
+/// The size limits of a stream node, equal to Redis' defaults.
 const NODE_ENTRIES: i64 = 100;
 const NODE_BYTES: usize = 4096;
-/// The flag of an entry that has the field names of its node.
+/// Flags an entry that has the same field names as its node's master entry.
 const SAME_FIELDS: i64 = 2;
 
-/// What a stream has beside its entries.
+/// A stream's metadata.
 #[derive(Debug, Default)]
 pub struct StreamState {
-    /// The last id that was given.
+    /// The last generated entry id.
     pub last: u128,
     /// The highest id that was deleted.
     pub deleted: u128,
@@ -32,11 +32,11 @@ pub struct StreamState {
     pub added: u64,
     /// Consumer groups by name.
     pub groups: BTreeMap<Bytes, GroupState>,
-    /// How much it remembers of idempotent producers.
+    /// The retention limits for the messages of idempotent producers.
     pub window: IdempotencyWindow,
-    /// Id and name of each producer's messages.
+    /// The entry id and idempotency id of each producer's messages.
     pub producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
-    /// How many messages were ever added, and how many were repetitions.
+    /// The number of idempotent messages ever added, and the number of duplicates.
     pub message_totals: [u64; 2],
 }
 
@@ -45,7 +45,7 @@ pub struct StreamState {
 pub struct GroupState {
     /// The last id that was delivered.
     pub last: u128,
-    /// How many entries it has read, if that is known.
+    /// The number of entries that the group has read, if known.
     pub read: Option<u64>,
     /// Consumers by name.
     pub consumers: BTreeMap<Bytes, ConsumerState>,
@@ -53,25 +53,23 @@ pub struct GroupState {
     pub released: Vec<Delivery>,
 }
 
-/// A consumer.
 #[derive(Debug, Default)]
 pub struct ConsumerState {
-    /// When it last asked for entries.
+    /// The time of the consumer's last read attempt.
     pub seen_ms: u64,
-    /// When it last got some.
+    /// The time of the consumer's last successful read.
     pub active_ms: Option<u64>,
-    /// What it has not acknowledged.
+    /// The entries that the consumer has not acknowledged.
     pub pending: Vec<Delivery>,
 }
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug)]
 pub struct Delivery {
-    /// The entry.
     pub id: u128,
-    /// When it was last delivered.
+    /// The time of the last delivery.
     pub at_ms: u64,
-    /// How often it was.
+    /// The number of deliveries.
     pub count: u64,
 }
 
@@ -88,7 +86,7 @@ pub struct StreamWriter {
     last: u128,
 }
 
-/// Entries that are stored relative to the id and the field names of the first.
+/// A block of stream entries, encoded relative to the id and field names of its first entry.
 #[derive(Debug)]
 struct Node {
     id: u128,
@@ -98,7 +96,7 @@ struct Node {
 }
 
 impl StreamWriter {
-    /// A writer that leaves out what `newest` has no encoding for.
+    /// Creates a writer that omits data which version `newest` does not support.
     pub fn new(newest: RdbVersion) -> StreamWriter {
         StreamWriter {
             newest,
@@ -142,10 +140,9 @@ impl StreamWriter {
         self.has_legacy_listpack |= header.is_legacy || node.entries.is_legacy;
     }
 
-    /// The value.
     pub fn finish(mut self, mut state: StreamState) -> EncodedValue {
         self.close_node();
-        // Older encodings have a consumer for every pending entry.
+        // Older encodings require a consumer for every pending entry, so assign released entries to an unnamed consumer.
         for group in state.groups.values_mut() {
             if self.newest != RdbVersion::Redis88 && !group.released.is_empty() {
                 let nameless = group.consumers.entry(Bytes::new()).or_default();
@@ -156,7 +153,7 @@ impl StreamWriter {
             .groups
             .values()
             .flat_map(|group| group.consumers.values());
-        // A server that finds no time of activity takes the time at which the consumer was seen.
+        // Redis defaults a consumer's active time to its seen time, so the newer encoding is needed only if they differ.
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match self.newest {
             RdbVersion::Redis5 => (STREAM_WITHOUT_COUNTERS, RdbVersion::Redis5),
@@ -220,7 +217,7 @@ impl Node {
     }
 }
 
-/// The group's pending entries, then its consumers with the ids of theirs.
+/// Encodes the group's pending entries, then each consumer with its pending ids.
 fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
     let mut pending: Vec<&Delivery> = group
         .consumers
@@ -262,7 +259,7 @@ fn put_producers(out: &mut Vec<u8>, state: &StreamState) {
     put_length(out, state.window.size);
     put_length(out, state.producers.len() as u64);
     for (producer, messages) in &state.producers {
-        // Both sides of a network partition may have filled the window.
+        // After a network partition heals, a producer may have more messages than its limit. Drop the oldest.
         let surplus = messages.len().saturating_sub(state.window.size as usize);
         put_string(out, producer);
         put_length(out, (messages.len() - surplus) as u64);

@@ -1,12 +1,11 @@
-//! Other actors' counter sums that a range tombstone hides (see rule 3 (counters)).
+//! Preserves the totals of other actors' counter shares when a range tombstone deletes a collection. See rule 3 (counters).
 //!
-//! Deleting a counter records the sums that other actors had reached, in case they extend their
-//! shares concurrently. A range tombstone deletes a collection without reading its rows, so it
-//! cannot do that. Instead the deleting replica keeps those sums locally, in a row beside each
-//! purged element, until all owners know the tombstone and it has all their writes. It then knows
-//! which shares were extended, and writes counter tombstones for those alone.
+//! Deleting a counter records the total of each other actor's share, in case that actor increments it concurrently. A range
+//! tombstone deletes a collection without reading its rows, so it cannot do that. Instead the deleting replica saves those totals
+//! in a local row for each purged element, until all owners have the tombstone and the replica has all their writes. It then
+//! knows which shares were incremented, and writes counter tombstones only for those.
 //!
-//! Where nobody else has counted nothing is kept.
+//! Nothing is saved for a collection in which no other actor has incremented a counter.
 
 use std::sync::Arc;
 
@@ -24,12 +23,12 @@ use crate::replica::region::RegionState;
 use crate::replica::{Commit, Intake, Replica};
 use crate::storage::Space;
 
-/// Rows with what was seen, as they are to be.
+/// The row keys and new contents of the rows that hold saved counter totals.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 impl Replica {
-    /// Subtracts the deleted sums from about `limit` counters that were extended concurrently, and
-    /// drops the kept sums. Returns whether more may remain.
+    /// Processes about `limit` saved counter totals of a deleted collection: subtracts each from its counter if that was
+    /// incremented concurrently, and deletes the saved total. Returns whether more may remain.
     pub fn take_off<S>(
         &self,
         region: Region,
@@ -42,7 +41,7 @@ impl Replica {
         if !self.reclaimer().keeps_seen(region, head)? {
             return Ok((false, None));
         }
-        // What was kept a moment ago must be found in the store.
+        // The range read below must see the most recently saved totals.
         self.committer.commit_pending();
         let from = RowKey::element(head, Tag::SEEN, b"");
         let to = RowKey::after_tag(head, Tag::SEEN);
@@ -66,7 +65,7 @@ impl Replica {
             return Ok((false, commit));
         };
         for (row, cell) in taken {
-            // The key may have been ended again meanwhile: what was seen then is for the next time.
+            // If the key was deleted again meanwhile, keep the newly saved totals for the next pass.
             if *self.reader().rows(&state).with_hidden(row)? == cell {
                 self.apply_path()
                     .store_rows(&mut state, [(row.clone(), Arc::default())])?;
@@ -92,7 +91,8 @@ impl Replica {
 }
 
 impl ApplyPath<'_> {
-    /// What is to be kept of rows of a key that change, given its head row as it was and as it will be.
+    /// Returns the rows that save the hidden counter totals of the `touched` elements. `before` and `after` are the key's head
+    /// row.
     pub(in crate::replica) fn keep_seen(
         &self,
         state: &RegionState,
@@ -110,7 +110,7 @@ impl ApplyPath<'_> {
             .map(|summary| &summary.parts[..])
             .filter(|_| ended)
             .unwrap_or_default();
-        // For smaller collections the peers were already sent the sums.
+        // Deleting a small collection already sends its counter totals to the peers.
         let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
         summary.remembers |= is_large
             && parts
@@ -149,7 +149,7 @@ impl ApplyPath<'_> {
     }
 }
 
-/// The key of the row that keeps an element's seen sums, made of the element's tag and name.
+/// Returns the key of the row that holds an element's saved counter totals.
 fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     RowKey::element(
         head,
@@ -158,7 +158,7 @@ fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     )
 }
 
-/// The element's row; none for what is no such place.
+/// Returns the element to which a row of saved totals belongs (the inverse of [`seen_row`]), or `None` for an invalid key.
 fn element_seen(head: &[u8], place: &Bytes) -> Option<(Tag, Bytes)> {
     let name = RowKey::element_of(place);
     let tag = Tag::of(*name.first()?)?;

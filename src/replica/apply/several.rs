@@ -1,5 +1,5 @@
-//! The apply path for a draft of several regions: all of them are made ready, then submitted as one record of the
-//! write-ahead log, and only then does memory change. See rule 16 (one step).
+//! Applies changes to several regions atomically: encodes all rows, submits them as one write-ahead log record, and only then
+//! updates the in-memory state. See rule 16 (one step).
 
 use super::ApplyPath;
 use super::storing::{COMMITTED_ROWS, STAGED};
@@ -11,15 +11,15 @@ use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
 
-/// Staging spares other writers a wait, and costs two syncs and a flush. The more regions a step holds, the fewer writers
-/// it can spare, so it needs up to this many times the rows.
+/// The row threshold for staging a batch grows with the number of locked regions, up to this factor. Staging keeps other writers
+/// from waiting, but costs two syncs and a flush, and fewer writers benefit when more regions are locked.
 const MOST_STAGING_FACTOR: usize = 16;
 
-/// What a draft changed in a region that the caller holds.
+/// A locked region and a draft's changes to it.
 pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
 impl ApplyPath<'_> {
-    /// Commits all of these, or with an error none.
+    /// Commits the changes of all regions atomically. On error, nothing changes.
     pub(in crate::replica) fn commit_together(
         &self,
         drafts: Vec<RegionDraft>,
@@ -42,7 +42,8 @@ impl ApplyPath<'_> {
         let count = changes.len();
         let is_large = count >= STAGED.0 * regions.len().min(MOST_STAGING_FACTOR)
             || changes.iter().map(Change::weight).sum::<usize>() >= STAGED.1;
-        // A reservation may stage its region's record too, and each would lack the other's dots.
+        // Do not stage while a long command has reserved keys: it may also stage the region's clock, and each copy would lack the
+        // other's dots.
         let ticket = if is_large && regions.iter().all(|(state, ..)| state.reserved().is_none()) {
             let records = regions.iter_mut();
             self.commit_large(

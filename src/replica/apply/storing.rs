@@ -1,4 +1,4 @@
-//! The end of the apply path: rows become changes of the store, and their large texts pages.
+//! The last stage of applying a change: encodes rows for the store, and moves large values into pages.
 
 use std::sync::Arc;
 
@@ -18,14 +18,15 @@ use crate::replica::pages::{PageChanges, may_be_paged};
 use crate::replica::region::{RegionState, record_key};
 use crate::storage::{Change, Space, StoreError, Ticket};
 
-/// A change of so many rows is committed before memory takes it in. The row cache cannot let go of rows that the store
-/// lacks, and would search through them all for each one that it takes.
+/// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
+/// scan them all on every insertion.
 pub(super) const COMMITTED_ROWS: usize = 1 << 10;
-/// A change of so many rows, or bytes, is staged: writing it would hold up all other commits for some milliseconds.
+/// A change of at least this many (rows, bytes) is staged separately, because it would delay all other commits by milliseconds.
 pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
 impl ApplyPath<'_> {
-    /// Gives a cell the form in which it is stored. `shown` is what its row has now, if nothing of that can be hidden.
+    /// Moves a cell's large values into pages, and frees the pages of removed versions. `shown` is the row's current cell, if no
+    /// range tombstone can hide any of its versions.
     #[inline]
     pub(super) fn page(
         &self,
@@ -74,7 +75,7 @@ impl ApplyPath<'_> {
         Ok(())
     }
 
-    /// Stores a head row of which only parts of the key summary have changed that are neither counted nor digested.
+    /// Stores a head row whose key summary changed only in fields that affect neither the counts nor the Merkle tree.
     pub(in crate::replica) fn store_head(
         &self,
         state: &mut RegionState,
@@ -85,7 +86,7 @@ impl ApplyPath<'_> {
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
-    /// Takes a submitted row into memory.
+    /// Caches a row that was submitted to storage.
     pub(in crate::replica) fn cache_row(
         &self,
         state: &mut RegionState,
@@ -120,7 +121,7 @@ impl ApplyPath<'_> {
             .put(row.key, stored, ticket, self.committer.committed());
     }
 
-    /// Submits so many `rows`, their pages, what the clock gains with them, and a hint, together.
+    /// Submits `count` rows, their pages, the clock's new dots and an optional hint as one batch.
     pub(super) fn submit(
         &self,
         (state, region): (&mut RegionState, Region),
@@ -135,7 +136,8 @@ impl ApplyPath<'_> {
         } else {
             let changes: Vec<Change> = changes.collect();
             let bytes: usize = changes.iter().map(Change::weight).sum();
-            // A reservation may stage a record too, and each would lack the other's dots.
+            // Do not stage while a long command has reserved keys: it may also stage the region's clock, and each copy would lack
+            // the other's dots.
             let may_stage = hint.is_none() && state.reserved().is_none();
             if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
                 state.effort.spend(usize::MAX, self.long_work)?;
@@ -151,7 +153,8 @@ impl ApplyPath<'_> {
         Ok(ticket)
     }
 
-    /// Each region's record goes along in the place of a note, which would name each dot and cannot be staged.
+    /// Commits a large change as a staged batch. The batch contains each region's full clock, because an incremental clock note
+    /// would list every dot and cannot be staged.
     pub(super) fn commit_large<'s>(
         &self,
         regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained)>,
@@ -169,7 +172,8 @@ impl ApplyPath<'_> {
             let record = state.record();
             (state.clock, state.counter) = (clock, counter);
             changes.push(Change::put(Space::Clocks, record_key(region), record));
-            // An empty note would not count as a batch, by which a store that is opened again shows what it has lost.
+            // Log one dot anyway: a batch without a clock note is not counted, and a reopened store uses that count to detect
+            // lost writes.
             notes.extend_from_slice(&note(region, gained.get(..1).unwrap_or_default()));
         }
         self.committer
@@ -180,13 +184,13 @@ impl ApplyPath<'_> {
             })
     }
 
-    /// Stores the region's whole record, in order with its rows.
+    /// Stores the region's clock, dot counter and range tombstone, in commit order with its rows.
     pub(in crate::replica) fn write_record(
         &self,
         state: &mut RegionState,
         region: Region,
     ) -> Result<Ticket, Fault> {
-        // Half of a reservation's work may be stored, and would be missing from this record.
+        // A long command on reserved keys may have stored rows whose dots this record would lack.
         check!(
             state.fence.is_none(),
             "{region} is recorded during a reservation"
@@ -202,7 +206,6 @@ impl ApplyPath<'_> {
     }
 }
 
-/// The change that stores a cell.
 pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
     Change {
         space: Space::Data,
@@ -211,9 +214,9 @@ pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
     }
 }
 
-/// The bytes that are stored for a cell; none if it is blank.
+/// Encodes a cell for storage. Returns `None` for a blank cell, whose row is deleted.
 pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
-    // See rule 13 (patches): a patch or a loan means nothing once its delta is gone.
+    // A patch, or a reference to bytes on a peer, is valid only within its delta. See rule 13 (patches).
     enforce!(
         cell.texts()
             .all(|text| text.large().is_none() || text.paged().is_some()),

@@ -1,5 +1,4 @@
-//! The apply path for collections: the key summaries, index rows and ranks that change together
-//! with element rows.
+//! Updates the key summaries, index rows and rank counts of collections when their elements change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +23,8 @@ use crate::ring::slot::Token;
 type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 impl ApplyPath<'_> {
-    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
-    /// index rows among them. Adds the change of the elements' size to `growth`.
+    /// Expands updates of collections into each key's head row, with its new key summary, and all element and index rows. Adds
+    /// the change in the elements' size to `growth`.
     pub(super) fn with_summaries(
         &self,
         state: &RegionState,
@@ -152,7 +151,7 @@ impl ApplyPath<'_> {
     }
 }
 
-/// A key of which rows change: its head row as it was and as it will be, and its other rows.
+/// The changes to one key: its head row before and after, and its changed element rows.
 struct OneKey {
     row: Bytes,
     token: Token,
@@ -161,16 +160,16 @@ struct OneKey {
     touched: SmallVec<[TouchedRow; 1]>,
 }
 
-/// Keys of which rows change: one after the other, and nearly always a single one.
+/// The keys that a change affects, in order of appearance. There is usually only one.
 #[derive(Default)]
 struct Keys {
     list: SmallVec<[OneKey; 1]>,
-    /// By head row, once there are several.
+    /// Maps a head row to its index in `list`. Filled only once there are several keys.
     places: BTreeMap<Bytes, usize>,
 }
 
 impl Keys {
-    /// The key that a row is of, if another of its rows was met.
+    /// Returns the entry for the key that `row` belongs to, if it was already added.
     fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
         let last = self.list.len().checked_sub(1)?;
         let at = if RowKey::is_of(row, &self.list.get(last)?.row) {

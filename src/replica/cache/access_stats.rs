@@ -1,7 +1,8 @@
-//! When keys were last used, and how often: for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`. Nothing of it is stored or replicated.
+//! Tracks when and how often keys are used, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`. These statistics are neither
+//! stored nor replicated.
 //!
-//! A small table has the second in which the most recent keys were used; a colliding key takes the entry over. Under an LRU or LFU
-//! policy a [`UsageTable`] covers all keys. That one outgrows the processor's caches, so other policies do without it.
+//! A small hash table holds the last access time, in seconds, of recently used keys; a colliding key overwrites the entry. Under
+//! an LRU or LFU policy, a [`UsageTable`] also covers all keys. Other policies omit it, because it outgrows the CPU caches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -14,18 +15,17 @@ use crate::base::eviction::{EvictionOrder, EvictionRules};
 use crate::base::id::Db;
 use crate::model::view::KeyUsage;
 
-/// Entries of the small table; a power of two.
+/// The size of the table of recently used keys; a power of two.
 const RECENT_KEYS: usize = 1 << 15;
-/// The bits of an entry that come from the key's hash. The lowest 32 hold the second.
+/// The bits of an entry that come from the key's hash. The lowest 32 bits hold the access time in seconds.
 const TAG: u64 = u64::MAX << 40;
-/// Set in an entry whose time `RESTORE` gave.
+/// Marks an entry whose access time was set by `RESTORE`.
 const BACKDATED: u64 = 1 << 32;
 
-/// Both tables.
 pub struct AccessStats {
     recent: Box<[AtomicU64]>,
     all: ArcSwapOption<UsageTable>,
-    /// Whether `all` is set. Every command checks that, and this is cheaper to read.
+    /// Mirrors whether `all` is set. Every command checks this, and a flag is cheaper to read.
     covers_all: AtomicBool,
     log_factor: AtomicU64,
 }
@@ -42,7 +42,7 @@ impl Default for AccessStats {
 }
 
 impl AccessStats {
-    /// Records from now on what the policy needs.
+    /// Starts collecting the statistics that the eviction policy needs.
     pub fn configure(&self, rules: &EvictionRules, now_ms: u64) {
         let counts = match rules.policy.map(|policy| policy.order) {
             Some(EvictionOrder::Lfu) => Some(true),
@@ -57,7 +57,7 @@ impl AccessStats {
         self.log_factor.store(rules.log_factor, Relaxed);
     }
 
-    /// Lets time pass, and makes room for so many keys within `most_bytes`. May take long.
+    /// Ages the statistics, and grows the table to fit `keys` keys within `most_bytes`. May be slow.
     pub fn tend(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
         let current = self.all.load_full();
         if let Some(all) = &current {
@@ -73,7 +73,7 @@ impl AccessStats {
         self.recent(hash(db, key)).load(Relaxed)
     }
 
-    /// A command uses a key.
+    /// Records an access to a key.
     pub fn note(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
         let hash = hash(db, key);
         let (recent, new) = (self.recent(hash), entry(hash, now_ms));
@@ -92,14 +92,14 @@ impl AccessStats {
         }
     }
 
-    /// A key was evicted.
+    /// Removes the statistics of an evicted key.
     pub fn forget(&self, db: Db, key: &[u8]) {
         if let Some(all) = &*self.all.load() {
             all.forget(hash(db, key));
         }
     }
 
-    /// Takes over the frequency of a key if frequencies are counted, else the time of its last use.
+    /// Sets a key's access frequency under an LFU policy, and otherwise its last access time.
     pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
         let (hash, all) = (hash(db, key), self.all.load());
         match (
@@ -115,7 +115,7 @@ impl AccessStats {
         }
     }
 
-    /// What is known of a key.
+    /// Returns a key's last access time and frequency, if known.
     pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
         let recent =
@@ -127,14 +127,14 @@ impl AccessStats {
         };
         match &*self.all.load() {
             Some(all) if all.counts => {
-                // A recent key has no entry if it was used before the policy was set.
+                // A recently used key has no frequency counter if it was used before the LFU policy was set.
                 let once = |last: u64| {
                     INITIAL_COUNT.saturating_sub(decay_in(now_ms.saturating_sub(last), 1))
                 };
                 usage.frequency = Some(all.state(hash).or(usage.last_ms.map(once)).unwrap_or(0));
             }
             Some(all) if !usage.backdated => {
-                // A period after the known second belongs to another key with the same entry.
+                // A period later than the key's known access time comes from a hash collision with another key.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
                     .state(hash)
@@ -165,7 +165,7 @@ mod tests {
     use crate::base::eviction::EvictionPolicy;
 
     #[test]
-    fn the_last_use_of_a_key_is_known() {
+    fn last_access_time_is_recorded_per_key_and_database() {
         let access_stats = AccessStats::default();
         assert_eq!(access_stats.of(Db(0), b"k", 9_000), KeyUsage::default());
         access_stats.note(Db(0), b"k", 7_500, false);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_covers_more_keys_than_the_recent_ones() {
+    fn lru_and_lfu_policies_track_more_keys_than_the_recent_key_table_holds() {
         for name in ["allkeys-lru", "allkeys-lfu"] {
             let (stats, policy) = (AccessStats::default(), EvictionPolicy::named(name));
             stats.configure(

@@ -1,4 +1,4 @@
-//! What a replica keeps in memory to spare the store: hot keys with their elements, ranks and access statistics.
+//! A replica's in-memory caches: hot keys and their elements, rank counts and access statistics.
 
 pub(super) mod access_stats;
 mod elements;

@@ -1,4 +1,4 @@
-//! Rows of collections that are in the commit queue. A read that misses the cache lays them over what the store has.
+//! Collection rows that are still in the commit queue. A read that misses the cache overlays them on the stored rows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,22 +8,21 @@ use crate::model::KeySet;
 use crate::model::row::after;
 use crate::storage::Ticket;
 
-/// So many rows are searched without sorting them.
+/// Up to this many rows are searched linearly.
 const FEW: usize = if cfg!(test) { 2 } else { 256 };
 
-/// Rows that were submitted and, when last looked, not committed.
+/// Rows that were submitted to storage and may not be committed yet.
 #[derive(Debug, Default)]
 pub struct PendingRows {
-    /// As they were submitted; empty for one that was removed.
+    /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
     submitted: VecDeque<(Ticket, Bytes, Bytes)>,
-    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in
-    /// when a read needs that.
+    /// The latest value of each row among the first `sorted` submissions. Later submissions are added when a read needs them.
     rows: BTreeMap<Bytes, (Bytes, Ticket)>,
     sorted: usize,
 }
 
 impl PendingRows {
-    /// A row was submitted with `ticket`; empty if it was removed. What was `committed` by now is let go.
+    /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
     pub fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
         while self
             .submitted
@@ -45,7 +44,7 @@ impl PendingRows {
         self.submitted.push_back((ticket, row, cell));
     }
 
-    /// Takes out the rows of some keys.
+    /// Removes and returns the rows of the given keys.
     pub fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();
         let (submitted, others) = all.partition(|(_, row, _)| keys.has_row(row));
@@ -56,7 +55,7 @@ impl PendingRows {
         }
     }
 
-    /// Takes back what was split off.
+    /// Merges back the rows that [`PendingRows::split_off`] removed.
     pub fn rejoin(&mut self, part: &mut PendingRows) {
         self.submitted = std::mem::take(self).submitted;
         self.submitted.append(&mut part.submitted);
@@ -64,7 +63,7 @@ impl PendingRows {
         all.sort_by_key(|(ticket, ..)| *ticket);
     }
 
-    /// The stored form of a row, if it was submitted until `latest`.
+    /// Returns a pending row's encoded value, unless it was submitted after `latest`.
     pub fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
         if self.submitted.len() > FEW {
             return self
@@ -76,7 +75,7 @@ impl PendingRows {
         (*ticket <= latest).then(|| cell.clone())
     }
 
-    /// Rows of `[from, to)` that were submitted until `latest`, in order.
+    /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest`.
     pub fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Bytes)> {
         for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
@@ -108,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
+    fn row_stays_pending_until_its_latest_write_is_committed() {
         let mut pending = PendingRows::default();
         let cell = Bytes::from("cell");
         pending.put("b".into(), cell.clone(), Ticket(1), Ticket(0));

@@ -1,12 +1,12 @@
-//! Counts over chunks of a key's rows, so that a place in the order of a large collection is found without a walk of the
-//! whole: a sum of counts, those of groups of chunks and those of one group's chunks, and a walk within one chunk.
+//! Finds ranks in a large collection without scanning it. Rows are counted per chunk, and chunks per group. A lookup sums the
+//! group counts, then one group's chunk counts, and scans a single chunk.
 //!
-//! The counts are built in memory when a large collection is first asked by rank, and the apply
-//! path maintains them. The first count may take several turns, between which the region's lock is
-//! released. Losing the counts costs only a walk, so complicated changes just drop them.
+//! The counts are built in memory on the first access by rank, and writes maintain them. The initial count may take several
+//! batches, between which the region's lock is released. Rebuilding the counts costs only a scan, so complicated changes drop
+//! them.
 //!
-//! An answer reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (LSET,
-//! ZREMRANGEBYRANK) holds its key for all of the first count. Storing the counts would cost every write another row.
+//! A lookup reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (`LSET`, `ZREMRANGEBYRANK`)
+//! keeps its key locked during the whole initial count. Storing the counts would add a row to every write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,45 +16,44 @@ use bytes::Bytes;
 use crate::model::rank::{find, walk};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 
-/// Rows of a chunk at most; one with more is cut in pieces of half as many. For each place that is asked for half a chunk
-/// is read on average, and each chunk costs about 100 bytes.
+/// The maximum number of rows in a chunk; a larger chunk is split into half-full ones. A lookup reads half a chunk on average,
+/// and each chunk takes about 100 bytes.
 const MOST: u32 = if cfg!(test) { 8 } else { 64 };
 
-/// Chunks of a group at most; one with more is cut in halves.
+/// The maximum number of chunks in a group; a larger group is split in half.
 const GROUP: usize = if cfg!(test) { 6 } else { 512 };
 
-/// Rows that are counted in one turn: some milliseconds.
+/// The number of rows counted in one batch, which takes a few milliseconds.
 const TURN: u64 = if cfg!(test) { 16 } else { 16_384 };
 
-/// Collections of more rows are large: smaller ones are walked.
+/// Only collections with more rows than this get rank counts; smaller ones are scanned.
 pub const LARGE: u64 = 2 * MOST as u64;
 
-/// Collections of which a region keeps counts; of more, those that were asked last.
+/// A region keeps rank counts for at most this many collections, the most recently used.
 const KEPT: usize = 64;
 
-/// Counts of a region's collections, by their first possible row.
+/// The rank counts of a region's collections, keyed by each collection's row key prefix.
 #[derive(Debug, Default)]
 pub struct Ranks {
     known: BTreeMap<Bytes, Chunks>,
     asked: u64,
     in_turns: bool,
-    /// The last turn was too short.
+    /// Whether the last batch ended before the collection was fully counted.
     stopped: bool,
 }
 
 impl Ranks {
-    /// Whether there is nothing to be kept right.
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// From now on a collection is counted in turns, or all at once. Says whether the turn that ends was too short.
-    pub fn count_in_turns(&mut self, in_turns: bool) -> bool {
+    /// Sets whether collections are counted in batches or all at once. Returns whether the last batch left a count unfinished.
+    pub fn count_in_batches(&mut self, in_turns: bool) -> bool {
         self.in_turns = in_turns;
         std::mem::take(&mut self.stopped)
     }
 
-    /// The rank of `row` in its order.
+    /// Returns the rank of `row` among the rows with the same key and tag.
     pub fn rank(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(0);
@@ -67,7 +66,7 @@ impl Ranks {
         Ok(rank)
     }
 
-    /// The row at a rank, in the order to which `kin` belongs.
+    /// Returns the row at `rank` among the rows with the same key and tag as `kin`.
     pub fn at_rank(
         &mut self,
         row_source: &mut impl RowSource,
@@ -83,7 +82,7 @@ impl Ranks {
         find(row_source, &chunk, &end, left)
     }
 
-    /// The chunks of the rows from `first` to before `end`; made if they were not asked for before.
+    /// Returns the chunk counts for the rows of `[first, end)`, building them on first use.
     fn chunks(
         &mut self,
         row_source: &mut impl RowSource,
@@ -114,7 +113,7 @@ impl Ranks {
         }
     }
 
-    /// Takes out the counts of some keys.
+    /// Removes and returns the counts of the given keys.
     pub fn split_off(&mut self, keys: &KeySet) -> Ranks {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.has_row(first));
@@ -122,14 +121,14 @@ impl Ranks {
         Ranks { known, ..*self }
     }
 
-    /// Takes back what was split off.
+    /// Merges back the counts that [`Ranks::split_off`] removed.
     pub fn rejoin(&mut self, part: &mut Ranks) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
         self.keep(KEPT);
     }
 
-    /// Forgets all but the `count` collections that were asked last.
+    /// Drops the counts of all but the `count` most recently used collections.
     pub fn keep(&mut self, count: usize) {
         while self.known.len() > count
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
@@ -138,7 +137,7 @@ impl Ranks {
         }
     }
 
-    /// Updates the counts for rows that the apply path added or removed.
+    /// Updates the counts for added and removed rows.
     pub fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
         let grown: BTreeSet<Bytes> = moved
             .into_iter()
@@ -146,7 +145,7 @@ impl Ranks {
             .map(|(row, _)| row)
             .collect();
         for row in grown {
-            // The write stands even if the cut fails: the next reader gets the error.
+            // A failed chunk split must not fail the write. Drop the counts, so that the next reader gets the error.
             if self.cut(row_source, &row).is_err()
                 && let Some((first, _)) = RowKey::kin_of(&row)
             {
@@ -155,20 +154,20 @@ impl Ranks {
         }
     }
 
-    /// Forgets all of the key of a head row.
+    /// Drops all counts of the key with this head row.
     pub fn forget(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
         self.known
             .retain(|first, _| first.split_last().map(|(_, other)| other) != key);
     }
 
-    /// A row came, or went; says whether its chunk has too many now.
+    /// Counts an added (`came`) or removed row. Returns whether its chunk must be split.
     fn moved(&mut self, row: &Bytes, came: bool) -> bool {
         let chunks = RowKey::kin_of(row).and_then(|(first, _)| self.known.get_mut(&first));
         chunks.is_some_and(|chunks| chunks.moved(row, came))
     }
 
-    /// Cuts the chunk of a row if it has too many.
+    /// Splits the chunk that contains `row` if it is too large.
     fn cut(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<(), Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(());
@@ -179,10 +178,10 @@ impl Ranks {
     }
 }
 
-/// Rows that came (true) or went.
+/// Rows that were added (true) or removed (false).
 pub type Moved = Vec<(Bytes, bool)>;
 
-/// What comes and goes where a row had one place and has another.
+/// Returns the removal and addition that result when a row key changes from `before` to `after`.
 pub fn moved_between(
     before: Option<Bytes>,
     after: Option<Bytes>,
@@ -195,24 +194,24 @@ pub fn moved_between(
     moved.filter(move |_| !stays)
 }
 
-/// The rows of one order, cut into chunks: groups of them, never empty.
+/// The row counts of one collection or index, as non-empty groups of chunks.
 #[derive(Debug, Default)]
 struct Chunks {
     groups: Vec<Group>,
-    /// From here on rows are not counted yet.
+    /// The first row that is not counted yet, if any.
     rest: Option<Bytes>,
     asked: u64,
 }
 
-/// Chunks that stand together.
+/// Consecutive chunks.
 #[derive(Debug, Default)]
 struct Group {
-    /// How many rows they have.
+    /// The total number of rows in the group.
     rows: u64,
     chunks: Vec<Chunk>,
 }
 
-/// Rows that stand together.
+/// A run of consecutive rows.
 #[derive(Debug, Clone)]
 struct Chunk {
     /// The chunk's lower bound, which separates it from the previous chunk.
@@ -221,7 +220,7 @@ struct Chunk {
 }
 
 impl Group {
-    /// Groups that have room for more.
+    /// Divides chunks into half-full groups.
     fn all_of(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
         chunks.chunks(GROUP / 2).map(|some| Group {
             rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(),
@@ -229,7 +228,7 @@ impl Group {
         })
     }
 
-    /// Joins a chunk with the one before it if both have few rows.
+    /// Merges a chunk into its predecessor if together they are at most half full.
     fn join(&mut self, at: usize) {
         if let Some([one, other]) = at
             .checked_sub(1)
@@ -243,7 +242,7 @@ impl Group {
 }
 
 impl Chunks {
-    /// Counts `most` of the rows that are not counted yet. `end` is where the rows end.
+    /// Counts up to `most` more rows. `end` is the collection's upper bound.
     fn go_on(
         &mut self,
         row_source: &mut impl RowSource,
@@ -259,7 +258,7 @@ impl Chunks {
         Ok(())
     }
 
-    /// The group and the chunk in which `row` lies or would lie.
+    /// Returns the indexes of the group and chunk whose range contains `row`.
     fn at(&self, row: &[u8]) -> (usize, usize) {
         let begins = |chunk: &Chunk| chunk.first[..] <= *row;
         let group = self
@@ -273,7 +272,7 @@ impl Chunks {
         (group, chunks.partition_point(begins).saturating_sub(1))
     }
 
-    /// How many rows lie before the chunk of `row`, and from where that goes.
+    /// Returns the number of rows before the chunk that contains `row`, and that chunk's lower bound.
     fn before(&self, row: &[u8]) -> (u64, Bytes) {
         let (group, at) = self.at(row);
         let before: u64 = self.groups.iter().take(group).map(|group| group.rows).sum();
@@ -295,8 +294,8 @@ impl Chunks {
         )
     }
 
-    /// The lower bound of the chunk that holds the row at `rank`, and the row's rank within it;
-    /// `None` if there are too few rows.
+    /// Returns the lower bound of the chunk that holds the row at `rank`, and the row's rank within it; `None` if there are too
+    /// few rows.
     fn holding(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
         let group = self
@@ -310,7 +309,8 @@ impl Chunks {
         Some((chunk.first.clone(), left))
     }
 
-    /// A row came, or went; says whether its chunk has too many now. What has few is joined with what stands before it.
+    /// Counts an added (`came`) or removed row, and merges chunks that have become small. Returns whether the row's chunk must be
+    /// split.
     fn moved(&mut self, row: &[u8], came: bool) -> bool {
         if self.rest.as_ref().is_some_and(|rest| row >= &rest[..]) {
             return false;
@@ -332,7 +332,7 @@ impl Chunks {
         false
     }
 
-    /// Joins a group with the one before it if both have few chunks.
+    /// Merges a group into its predecessor if together they are at most half full.
     fn join(&mut self, at: usize) {
         let Some([one, other]) = at
             .checked_sub(1)
@@ -349,7 +349,7 @@ impl Chunks {
         }
     }
 
-    /// Cuts the chunk of `row` if it has too many, and its group. `end` is where the rows end.
+    /// Splits the chunk that contains `row`, and then its group, if they are too large. `end` is the collection's upper bound.
     fn cut(
         &mut self,
         row_source: &mut impl RowSource,
@@ -384,15 +384,14 @@ impl Chunks {
     }
 }
 
-/// Whether rank `left` falls within the next `rows` rows. If not, subtracts them from `left`.
+/// Returns whether rank `left` falls within the next `rows` rows. If not, subtracts them from `left`.
 fn passes(left: &mut u64, rows: u64) -> bool {
     let has = *left < rows;
     *left -= if has { 0 } else { rows };
     has
 }
 
-/// Counts the first `most` rows from `from` to before `to`, in chunks that have room for more; with them the row that comes
-/// next, if there is one.
+/// Counts the first `most` rows of `[from, to)` into half-full chunks. Also returns the next row, if any.
 fn counted(
     row_source: &mut impl RowSource,
     from: &Bytes,

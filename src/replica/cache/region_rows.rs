@@ -1,4 +1,5 @@
-//! The rows of a region as commands see them: from the cache, else from pending rows and the store, without what clears hide.
+//! Reads a region's rows for commands: from the cache, or else from the commit queue and the store. Versions that range
+//! tombstones hide are omitted.
 
 mod ranges;
 
@@ -26,7 +27,7 @@ use crate::replica::pages::Pages;
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::Store;
 
-/// Rows of one region, whose lock the caller holds.
+/// Reads the rows of a region whose lock the caller holds.
 pub struct RegionRows<'a> {
     cache: &'a RowCache,
     store: &'a dyn Store,
@@ -36,7 +37,6 @@ pub struct RegionRows<'a> {
 }
 
 impl<'a> RegionRows<'a> {
-    /// The rows of the region that has this `state`.
     pub fn new(
         (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a Pages),
         state: &'a RegionState,
@@ -51,7 +51,7 @@ impl<'a> RegionRows<'a> {
         }
     }
 
-    /// A row with what is hidden of it, as it is stored or will be.
+    /// Returns a row's latest submitted state, including versions that range tombstones hide.
     pub fn with_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(kin) = RowKey::kin(row) else {
             return Ok(Arc::default());
@@ -66,7 +66,7 @@ impl<'a> RegionRows<'a> {
         }
     }
 
-    /// A row other than a head, without what its key hides.
+    /// Returns a row other than a head row, omitting versions that its key's range tombstones hide.
     fn element(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(kin) = RowKey::kin(row) else {
             return Ok(Arc::default());
@@ -126,7 +126,7 @@ impl RowSource for RegionRows<'_> {
         }
         let cell = without_hidden(self.cache.head(self.store, row)?, clear);
         if self.is_doubtful(&cell) {
-            self.with_sound_facts(row, cell)
+            self.with_current_summary(row, cell)
         } else {
             Ok(cell)
         }
@@ -220,8 +220,8 @@ impl RowSource for RegionRows<'_> {
 }
 
 impl RegionRows<'_> {
-    /// Whether rank counts are used for this row's collection. Never after a failed commit: they
-    /// may include uncommitted rows.
+    /// Returns whether to use rank counts for this row's collection. Always false after a failed commit, because they may include
+    /// uncommitted rows.
     fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
         let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
             return Ok(false);
@@ -231,7 +231,7 @@ impl RegionRows<'_> {
         Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.has_failed())
     }
 
-    /// Whether a clear of the region has come since a key's summary was made.
+    /// Returns whether a key's summary predates the region's range tombstone.
     fn is_doubtful(&self, head: &Cell) -> bool {
         self.state.clear.is_some()
             && head
@@ -239,8 +239,8 @@ impl RegionRows<'_> {
                 .is_some_and(|summary| summary.under != self.state.under)
     }
 
-    /// The head row, with a key summary that reflects the region's clear.
-    fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
+    /// Returns the head row with its key summary corrected for the region's range tombstone.
+    fn with_current_summary(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
             return Ok(head);
         };
@@ -261,7 +261,8 @@ impl RegionRows<'_> {
         Ok(head)
     }
 
-    /// Counts a key's rows anew: its head row was `before` and will be `after`, and of its other rows these are `touched`.
+    /// Recomputes a key's summary by scanning its rows, as of a change that turns its head row from `before` into `after` and
+    /// modifies the `touched` rows.
     pub fn recount(
         &self,
         row: &Bytes,
@@ -282,7 +283,7 @@ impl RegionRows<'_> {
         };
         let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
         let end = RowKey::after_key(row);
-        // There may be as many of them as rows.
+        // Use a set, because the change may touch every row of the key.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
             let (rows, next) = self.stored(&Scan::new(&from, &end, false), RECOUNTED_AT_ONCE)?;
@@ -302,5 +303,5 @@ impl RegionRows<'_> {
     }
 }
 
-/// Rows that are read in one go when a key is counted anew.
+/// The number of rows read per batch when a key's summary is recomputed.
 const RECOUNTED_AT_ONCE: usize = 1_000;

@@ -1,20 +1,19 @@
-//! The row cache: the one place in memory of a hot key.
+//! The row cache, which holds the only in-memory entry for a hot key.
 //!
 //! ```text
 //! hash of the key ─▶ shard ─▶ a short string or counter, in its stored form
 //!                          └▶ or the head row with its summary, and the key's elements in order
 //! ```
 //!
-//! A write changes the entry in place. `maxmemory` bounds all shards together, so one collection may fill the cache.
-//! A head row stays until it is committed. Elements may leave at once, since a miss finds them among the
-//! [pending rows](super::pending).
+//! A write updates the entry in place. `maxmemory` bounds all shards together, so one collection may fill the cache. A head row
+//! cannot be evicted until it is committed. Elements can, because a miss finds them among the [pending rows](super::pending).
 //!
-//! The scan at start loads the head rows. As long as a shard has never had to evict one it is *complete*: what it does not have
-//! does not exist, and neither a read of an absent key nor the first write of a new one asks the store.
+//! The startup scan loads the head rows. A shard that has never evicted one is *complete*: a key that it lacks does not exist, so
+//! neither reading an absent key nor writing a new one reads the store.
 //!
-//! Entries are found by a keyed hash, not by the key: comparing stored keys was half of what a write cost, nearly all of it
-//! waiting for memory. A shard compares 96 bits. The chance that any of a trillion keys meets another one's entry among a billion is
-//! below 2⁻³², and without the cluster's secret nobody can search for such a pair.
+//! Entries are identified by 96 bits of a keyed hash, not by the key, because the memory stalls of comparing keys would be half
+//! the cost of a write. The chance that any of a trillion keys collides with one of a billion entries is below 2⁻³², and
+//! searching for a collision requires the cluster's secret.
 //!
 //! A command that needs several keys prefetches them ([`RowCache::prefetch`]): a lookup takes two or more dependent memory loads, and
 //! taking a lock keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
@@ -42,23 +41,21 @@ use crate::model::compact::CompactLimits;
 use crate::model::{Fault, RowKey};
 use crate::storage::{Committer, Space, Store, Ticket};
 
-/// The cache of all regions' keys.
 pub struct RowCache {
-    /// By the upper quarter of the hash; a power of two.
+    /// Indexed by the upper 32 bits of the hash. The count is a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
     pub(super) seed: u64,
-    /// Bytes that it may hold.
+    /// The size limit in bytes.
     capacity: AtomicU64,
     weight: AtomicU64,
     hand: Mutex<Hand>,
-    /// The rows of large collections that were deleted. Freeing them would hold up commands.
+    /// The rows of deleted large collections. They are freed in the background to avoid delaying commands.
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
-    /// How often something was drawn at random.
+    /// The number of random numbers generated so far.
     draws: AtomicU64,
-    /// When and how often keys were used.
     access_stats: AccessStats,
     stream_settings: RwLock<StreamSettings>,
     compact_limits: RwLock<CompactLimits>,
@@ -69,50 +66,49 @@ pub struct RowCache {
 #[repr(align(128))]
 struct Shard {
     rows: RwLock<RowTable>,
-    /// The rows that were removed last, oldest first, each with the submission that removed it.
+    /// The hashes of recently deleted rows, oldest first, each with the commit ticket of its deletion.
     removed: Mutex<VecDeque<(u128, Ticket)>>,
 }
 
-/// Removed rows that a shard goes on knowing as absent: locks and the like are soon written again.
+/// The number of deleted rows that a shard keeps cached as absent, because keys such as locks are soon written again.
 const REMOVED_KEPT: usize = 32;
 
-/// Where eviction goes on. It passes [`STEPS`] places of one shard, then of the next.
+/// The position of the CLOCK eviction hand. It visits [`STEPS`] slots of one shard, then moves to the next shard.
 #[derive(Default)]
 struct Hand {
     steps: usize,
-    /// Nothing could be evicted when this much was committed.
+    /// The commit position at which eviction last found nothing to evict. Eviction pauses until the next commit.
     stuck_at: Option<Ticket>,
 }
 
-/// A head row for the cache.
+/// A head row to insert into the cache.
 pub struct NewHead<'a> {
     /// See [`RowCache::hash`].
     pub hash: u128,
-    /// Its cell.
     pub cell: Arc<Cell>,
-    /// The stored form of the cell; empty if that is blank.
+    /// The encoded cell; empty if the row is absent.
     pub stored: &'a [u8],
-    /// Whether the key has no visible row but those that are put after this.
+    /// Whether the key has no visible elements other than those cached after this head row.
     pub starts_empty: bool,
 }
 
 const STEPS: usize = 16;
-/// A longer head row is kept decoded, so that a read shares its value and does not copy it.
+/// A head row longer than this is cached decoded, so that reads share its value instead of copying it.
 const PACKED_BYTES: usize = 1024;
-/// Larger collections are freed in the background.
+/// Deleted collections larger than this are freed in the background.
 const GARBAGE_BYTES: usize = 1 << 20;
-/// Rows that are prefetched together.
+/// The number of rows that are prefetched together.
 pub const AT_ONCE: usize = 16;
 
-/// Most shards: many more than threads that serve.
+/// The maximum number of shards, well above the number of worker threads.
 const SHARDS: usize = 64;
 
-/// Bytes that a shard should hold at least.
+/// The minimum size of a shard in bytes.
 const SHARD_BYTES: u64 = 256 << 10;
 
 impl RowCache {
-    /// A cache of about `bytes` bytes in front of what `committer` feeds. It calls itself complete: the caller fills it
-    /// with [`RowCache::warm`] before anyone asks.
+    /// Creates a cache of about `bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
+    /// keys with [`RowCache::warm`] before the first read.
     pub fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
         let count = ((bytes / SHARD_BYTES) as usize).clamp(1, SHARDS);
         let count = count.next_power_of_two();
@@ -138,22 +134,19 @@ impl RowCache {
         }
     }
 
-    /// When and how often keys were used.
     pub fn access_stats(&self) -> &AccessStats {
         &self.access_stats
     }
 
-    /// Changes the settings of streams.
     pub fn set_stream_settings(&self, settings: StreamSettings) {
         *self.stream_settings.write() = settings;
     }
 
-    /// Sets up to which sizes collections count as compact.
+    /// Sets the size limits up to which collections count as compactly encoded.
     pub fn set_compact_limits(&self, limits: CompactLimits) {
         *self.compact_limits.write() = limits;
     }
 
-    /// See [`RowSource::stream_settings`](crate::model::RowSource::stream_settings).
     pub fn stream_settings(&self) -> StreamSettings {
         *self.stream_settings.read()
     }
@@ -163,23 +156,21 @@ impl RowCache {
         self.allows_module_types.store(allowed, Ordering::Relaxed);
     }
 
-    /// See [`RowSource::allows_module_types`](crate::model::RowSource::allows_module_types).
     pub fn allows_module_types(&self) -> bool {
         self.allows_module_types.load(Ordering::Relaxed)
     }
 
-    /// See [`RowSource::compact_limits`](crate::model::RowSource::compact_limits).
     pub fn compact_limits(&self) -> CompactLimits {
         *self.compact_limits.read()
     }
 
-    /// See [`RowSource::chance`](crate::model::RowSource::chance).
+    /// Returns a pseudo-random number.
     pub fn chance(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
 
-    /// Caches a stored head row, as long as all of its shard fit.
+    /// Caches a stored head row at startup, unless its shard has already had to evict a key.
     pub(in crate::replica) fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_lost() {
@@ -195,7 +186,7 @@ impl RowCache {
         }
     }
 
-    /// Puts a head row that was submitted with `ticket`.
+    /// Caches a head row that was submitted to storage with `ticket`.
     pub(in crate::replica) fn put_head(&self, head: NewHead, ticket: Ticket) {
         let NewHead {
             hash,
@@ -210,7 +201,7 @@ impl RowCache {
                 .texts()
                 .any(|it| it.large().is_none() && it.weight() <= PACKED_BYTES)
         {
-            // It may have been unpacked, and would keep its whole block of scratch memory.
+            // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_shared(Bytes::copy_from_slice(stored)).unwrap_or(cell);
         }
         let mut former = CachedKey::default();
@@ -231,14 +222,14 @@ impl RowCache {
         {
             self.garbage.lock().push(decoded.1);
         }
-        // Without a ticket it says that a reader found nothing.
+        // An empty row with ticket 0 is not a deletion, but the cached result of reading an absent key.
         if stored.is_empty() && ticket > Ticket(0) {
             self.note_removed(hash, ticket);
         }
         self.make_room();
     }
 
-    /// Puts the stored form of any other row, which is empty if the row is absent.
+    /// Caches an encoded row other than a head row. An empty `stored` means that the row is absent.
     pub(in crate::replica) fn put_element(&self, row: &[u8], stored: &[u8]) {
         if let Some(kin) = RowKey::kin(row) {
             self.change_rows(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
@@ -252,7 +243,8 @@ impl RowCache {
         self.make_room();
     }
 
-    /// Reads the head row and the cached rows of a key. Never after a failed commit, which may have left rows here that the store lacks.
+    /// Calls `read` with a key's cached head row and elements. Returns `None` after a failed commit, because the cache may then
+    /// hold rows that the store lacks.
     pub(super) fn read_rows<T>(
         &self,
         kin: &[u8],
@@ -276,8 +268,8 @@ impl RowCache {
         }
     }
 
-    /// Notes a removed key, and forgets earlier ones whose removal the store has. Otherwise an empty database would fill the
-    /// cache in time.
+    /// Records a deleted key, and drops the entries of older deletions that are committed. Otherwise deleted keys would
+    /// eventually fill the cache.
     fn note_removed(&self, hash: u128, ticket: Ticket) {
         let shard = self.shard(hash);
         let mut removed = shard.removed.lock();
@@ -287,7 +279,7 @@ impl RowCache {
             && ticket <= self.committer.committed()
         {
             removed.pop_front();
-            // It may have been written since, and removed once more.
+            // Check the entry again: the key may since have been written and deleted once more.
             self.change(shard, |table| table.remove_absent(hash, self.uncommitted()));
         }
         if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
@@ -295,7 +287,7 @@ impl RowCache {
         }
     }
 
-    /// Call it under a shard's lock, so that it covers all that was put there.
+    /// Returns the range of uncommitted tickets. Call it under a shard's lock, so that it covers all entries of that shard.
     fn uncommitted(&self) -> Uncommitted {
         Uncommitted {
             committed: self.committer.committed(),
@@ -303,7 +295,7 @@ impl RowCache {
         }
     }
 
-    /// Evicts until the cache fits, or holds only what is uncommitted.
+    /// Evicts entries until the cache is within its capacity, or holds only uncommitted rows.
     #[inline]
     fn make_room(&self) {
         if self.weight() > self.capacity() {
@@ -351,7 +343,7 @@ impl RowCache {
                 shards.push((hash, shard));
             }
         }
-        // No step branches on what it loads, or a wrong guess would cancel the loads behind it.
+        // Do not branch on the loaded values: a misprediction would cancel the following loads.
         let places = shards.iter().map(|(hash, shard)| shard.touch(*hash));
         black_box(places.fold(0, |seen, place| seen ^ place));
         let rows = shards
@@ -369,19 +361,20 @@ impl RowCache {
         &self.shards[(hash >> 96) as usize & (self.shards.len() - 1)]
     }
 
-    /// The hash under which a key is cached, given its head row or the [kin](RowKey::kin) of any of its rows.
+    /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::kin) of any of its
+    /// rows.
     pub fn hash(&self, kin: &[u8]) -> u128 {
         xxh3_128_with_seed(kin.split_last().map_or(kin, |(_, key)| key), self.seed)
     }
 
-    /// Bytes in use, as weighed.
+    /// Returns the estimated memory usage in bytes.
     pub fn weight(&self) -> u64 {
         self.weight.load(Ordering::Relaxed)
     }
 
-    /// Changes how many bytes it may hold.
+    /// Sets the capacity in bytes, evicting entries if necessary.
     pub fn resize(&self, bytes: u64) {
-        // In steps, since commands that need room wait for each.
+        // Shrink gradually, because commands that need to evict wait for the same lock.
         let mut step = self.weight();
         loop {
             step = step.saturating_sub(SHARD_BYTES).max(bytes);
@@ -394,12 +387,12 @@ impl RowCache {
         }
     }
 
-    /// How many bytes it may hold.
+    /// Returns the capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    /// Point reads that were answered from memory since the start.
+    /// Returns the number of point reads served from memory since startup.
     pub fn hits(&self) -> u64 {
         self.hits
             .all()
@@ -407,17 +400,17 @@ impl RowCache {
             .sum()
     }
 
-    /// Reads that the store had to answer since the start.
+    /// Returns the number of reads that went to the store since startup.
     pub fn misses(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
     }
 
-    /// Whether a commit has failed. From then on nobody may see what the store never got.
+    /// Returns whether a commit has failed. After that, reads must not return uncommitted rows.
     pub(super) fn has_failed(&self) -> bool {
         self.committer.has_failed()
     }
 
-    /// The latest submission that reads may see.
+    /// Returns the ticket of the latest write that reads may see.
     pub(super) fn latest(&self) -> Ticket {
         if self.has_failed() {
             self.committer.committed()
@@ -426,7 +419,8 @@ impl RowCache {
         }
     }
 
-    /// The head row of a key with what is hidden of it, as it is stored or will be. For `kin` see [`RowCache::hash`].
+    /// Returns a key's latest submitted head row, including versions that range tombstones hide. For `kin` see
+    /// [`RowCache::hash`].
     #[inline]
     pub(super) fn head(&self, store: &dyn Store, kin: &[u8]) -> Result<Arc<Cell>, Fault> {
         let hash = self.hash(kin);
@@ -474,7 +468,7 @@ impl RowCache {
     }
 }
 
-/// The stored form of a row; empty if it is absent.
+/// Reads an encoded row from the store. The result is empty if the row is absent.
 pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
     let stored = store.get(Space::Data, row);
     Ok(stored?.unwrap_or_default())
@@ -489,7 +483,7 @@ pub(super) fn unpack(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
     }
 }
 
-/// Reads a stored cell without copying it. No bytes are a blank cell.
+/// Decodes a stored cell without copying it. Empty input yields a blank cell.
 pub(super) fn decode_shared(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     if stored.is_empty() {
         return Ok(Arc::default());
@@ -498,7 +492,7 @@ pub(super) fn decode_shared(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     plain.map_or_else(|| read_cell(stored), Ok).map(Arc::new)
 }
 
-/// Reads a stored cell. Copies it: a slice of the store's block would keep the block alive.
+/// Decodes a copy of a stored cell, because a slice would keep the store's block alive.
 pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
     read_cell(Bytes::copy_from_slice(raw))
 }
@@ -508,7 +502,7 @@ fn read_cell(stored: Bytes) -> Result<Cell, Fault> {
         .map_err(|error| Fault::Store(format!("a stored row cannot be read: {error}")))
 }
 
-/// The cell without the versions that `clear` superseded.
+/// Returns the cell without the versions that the range tombstone `clear` hides.
 pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
     if let Some(clear) = clear
         && cell.dots().any(|dot| clear.contains(dot))
@@ -576,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_is_complete_while_rows_are_only_replaced_and_no_longer_once_one_had_to_go() {
+    fn cache_counts_as_holding_all_keys_until_its_first_eviction() {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n % 256, cell(n), Ticket(0)));
         assert!(is_complete(&cache));
@@ -586,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_row_leaves_once_the_store_has_its_removal_unless_it_was_written_again() {
+    fn deleted_row_leaves_the_cache_after_commit_unless_it_was_rewritten() {
         let cache = cache(100_000);
         (0..100).for_each(|key| put(&cache, key, Arc::default(), submit(&cache)));
         assert!(
@@ -601,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_committed_stays_however_full_the_cache_is() {
+    fn full_cache_never_evicts_uncommitted_rows() {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n, cell(n), submit(&cache)));
         let store = MemoryStore::new();
@@ -612,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_used_outlast_a_scan() {
+    fn frequently_used_rows_stay_cached_during_a_scan() {
         let (cache, mut misses) = (cache(100_000), 0);
         for round in 0..20_000 {
             put(&cache, 100 + round, cell(0), Ticket(0));

@@ -1,7 +1,7 @@
 //! One shard of the row cache: open addressing with linear probing, and CLOCK eviction.
 //!
-//! A general cache (quick_cache) reaches a cold entry by three dependent memory loads, which were a sixth of a pipelined
-//! `GET`. Here the hash is the key and says where its entry lies, so that is one load, which can be begun ahead.
+//! A general-purpose cache (quick_cache) needs three dependent memory loads to reach a cold entry, a sixth of the cost of a
+//! pipelined `GET`. Here the hash is the key and determines the slot, so a lookup is one load, which can be prefetched.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,22 +10,22 @@ use super::elements::CachedRows;
 use crate::causality::{Cell, KeySummary, Version};
 use crate::storage::Ticket;
 
-/// The least number of places.
+/// The minimum number of slots.
 const LEAST_PLACES: usize = 16;
-/// The hand's step. Evicting in the order of places would thin out one part of the table and leave long runs in the rest.
+/// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
+/// the rest.
 const STRIDE: usize = 0x9e37_79b9;
 
-/// Bits of a mark: the place has an entry; that was used since the hand came by; the end of its ticket.
+/// The bits of a slot's `mark`: occupied, used since the eviction hand last passed, and the low bits of the commit ticket.
 const TAKEN: u32 = 1 << 31;
 const USED: u32 = 1 << 30;
 const TICKET: u32 = USED - 1;
 
-/// All that is cached of a key.
 #[derive(Debug)]
 pub(super) enum CachedKey {
-    /// A short head row without collections, in its stored form. Empty if the key is absent.
+    /// A short, encoded head row of a key without collections. Empty if the key is absent.
     Packed(Box<[u8]>),
-    /// Any other head row, and the key's other rows.
+    /// A decoded head row, and the key's cached elements.
     Decoded(Box<(Arc<Cell>, CachedRows)>),
 }
 
@@ -40,7 +40,7 @@ impl CachedKey {
         matches!(self, CachedKey::Packed(stored) if stored.is_empty())
     }
 
-    /// The memory that it takes, with two places. An allocator rounds up by an eighth, in the mean.
+    /// Returns the memory usage in bytes, including two table slots and an average allocator overhead of one eighth.
     fn weight(&self) -> u64 {
         let bytes = match self {
             CachedKey::Packed(stored) => stored.len(),
@@ -56,22 +56,22 @@ impl CachedKey {
     }
 }
 
-/// The submissions that the store does not have yet: those after `committed`, up to `last`.
+/// The tickets of writes that are not stored yet: after `committed`, up to and including `last`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Uncommitted {
     pub committed: Ticket,
     pub last: Ticket,
 }
 
-/// Keys by their hashes, of which it keeps the lower 96 bits.
+/// A hash table of cached keys, identified by the lower 96 bits of their hashes.
 #[derive(Debug)]
 pub(super) struct RowTable {
-    /// A power of two, and never all taken.
+    /// The slots. Their number is a power of two, and at least one is always free.
     places: Box<[Place]>,
     len: usize,
     weight: u64,
     hand: usize,
-    /// A key that exists may be missing.
+    /// Whether an existing key was ever evicted, so that a miss does not prove absence.
     has_lost: bool,
 }
 
@@ -89,7 +89,8 @@ impl Place {
         self.mark.load(Ordering::Relaxed) & bit != 0
     }
 
-    /// Tickets are kept in part, so a very old entry may count as uncommitted for a moment.
+    /// Returns whether the entry is committed. Only the low bits of its ticket are kept, so a very old entry may briefly appear
+    /// uncommitted.
     fn is_stored(&self, Uncommitted { committed, last }: Uncommitted) -> bool {
         let ahead = self
             .mark
@@ -111,27 +112,27 @@ impl RowTable {
         }
     }
 
-    /// Bytes in use, as weighed.
+    /// Returns the estimated memory usage in bytes.
     pub fn weight(&self) -> u64 {
         self.weight
     }
 
-    /// How many steps a round of the hand takes.
+    /// Returns the number of steps in a full cycle of the eviction hand.
     pub fn round(&self) -> usize {
         self.places.len()
     }
 
-    /// Whether a key that exists may be missing.
+    /// Returns whether an existing key was ever evicted, so that a miss does not prove absence.
     pub fn has_lost(&self) -> bool {
         self.has_lost
     }
 
-    /// Prefetches the place of a hash.
+    /// Prefetches the slot for a hash.
     pub fn touch(&self, hash: u128) -> u64 {
         self.places[self.home(hash as u64)].low
     }
 
-    /// A key, without counting that as a use. One that is not cached seems absent.
+    /// Looks up a key without marking it as used. An uncached key appears absent.
     pub fn peek(&self, hash: u128) -> &CachedKey {
         &self.places[self.find(hash)].key
     }
@@ -146,16 +147,17 @@ impl RowTable {
         (mark & TAKEN != 0).then_some(&place.key)
     }
 
-    /// Whether the store has the head row that is cached.
+    /// Returns whether the cached head row is committed.
     pub fn is_stored(&self, hash: u128, uncommitted: Uncommitted) -> bool {
         self.places[self.find(hash)].is_stored(uncommitted)
     }
 
-    /// Changes a key, which is added as absent if it is not cached. It stays until `ticket` is committed.
+    /// Modifies a key's entry, first inserting an empty one if necessary. The entry cannot be evicted until `ticket` is
+    /// committed.
     #[inline]
     pub fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
         let place = &mut self.places[self.find(hash)];
-        // A new key counts as unused, so that a scan evicts only what it has brought.
+        // A new key starts as unused, so that a scan evicts only the keys that it loaded itself.
         let used = if place.has(TAKEN) {
             self.weight -= place.key.weight();
             USED
@@ -192,7 +194,7 @@ impl RowTable {
         Some(result)
     }
 
-    /// Forgets a key that is absent, if the store knows that too.
+    /// Removes the entry of a deleted key, if the deletion is committed.
     pub fn remove_absent(&mut self, hash: u128, uncommitted: Uncommitted) {
         let at = self.find(hash);
         let place = &self.places[at];
@@ -201,8 +203,8 @@ impl RowTable {
         }
     }
 
-    /// Evicts what the hand points at, unless it was used or is uncommitted. Returns whether the hand has moved on: it
-    /// stays at a large collection for one step per piece.
+    /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced;
+    /// it stays on a large collection for one call per piece.
     pub fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
         let at = self.hand & (self.places.len() - 1);
         let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());
@@ -221,7 +223,7 @@ impl RowTable {
         true
     }
 
-    /// Empties a place, and moves up the entries that a search would no longer come to.
+    /// Empties a slot, and shifts later entries back so that linear probing still finds them.
     fn remove(&mut self, mut free: usize) {
         let mask = self.places.len() - 1;
         self.weight -= std::mem::take(&mut self.places[free]).key.weight();
@@ -248,7 +250,7 @@ impl RowTable {
         }
     }
 
-    /// The place that has this hash, or else the free one where it belongs.
+    /// Returns the slot that holds this hash, or else the free slot in which to insert it.
     #[inline]
     fn find(&self, hash: u128) -> usize {
         let wanted = (hash as u64, (hash >> 64) as u32);
@@ -276,9 +278,10 @@ mod tests {
     use super::*;
     use crate::base::rng::Rng;
 
-    /// Hashes crowd around the end of the table, so that runs are long and wrap around. So do the tickets.
+    /// The hashes cluster at the end of the table, so that probe sequences are long and wrap around. The ticket bits also wrap
+    /// around.
     #[test]
-    fn it_gives_the_latest_row_or_none_and_never_none_for_what_the_store_lacks() {
+    fn lookup_never_returns_a_stale_row_or_misses_an_uncommitted_one() {
         assert_eq!(size_of::<Place>(), 32);
         for seed in 0..40 {
             let (mut rng, mut table, mut model) =

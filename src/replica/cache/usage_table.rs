@@ -1,7 +1,7 @@
 //! The recency or the frequency of all keys, in entries of 16 bits: 8 of the key's hash, and 8 of state.
 //!
-//! A key has its entry in one bucket of eight. A full bucket drops its coldest entry, and a key without one is judged by its last
-//! write. Up to 3 % of the keys share an entry with another. Threads update entries without locks, and may lose a use.
+//! Each key maps to one bucket of eight entries. A full bucket drops its coldest entry, and a key without an entry is ranked by
+//! its last write. Up to 3 % of the keys share an entry with another key. Updates take no locks, so an access may be lost.
 //!
 //! For LFU the state is Redis' logarithmic counter. For LRU it is the number of a period of time. When the numbers run out, neighbouring
 //! periods merge, so that the error stays a fraction of the age.
@@ -15,26 +15,25 @@ use crate::base::lanes::Lanes;
 use crate::base::rng::Rng;
 
 const WAYS: usize = 8;
-/// A power of two, as all sizes are.
+/// The minimum number of buckets. The number is always a power of two.
 const LEAST_BUCKETS: usize = 1 << 13;
-/// The counter of a new key.
+/// The LFU counter of a new key.
 pub const INITIAL_COUNT: u8 = 5;
 const PERIODS: usize = 256;
-/// Periods that remain after a merge.
+/// The number of LRU time periods that remain after merging.
 const KEPT_PERIODS: usize = 160;
 const MINUTE_MS: u64 = 60_000;
 
 type Bucket = [AtomicU16; WAYS];
 
-/// The table.
 pub struct UsageTable {
     buckets: Box<[Bucket]>,
-    /// Whether states are counters, and not periods.
+    /// Whether entries hold LFU counters instead of LRU period numbers.
     pub counts: bool,
     /// When each period began, in milliseconds since the epoch.
     starts: [AtomicU64; PERIODS],
     current: AtomicU8,
-    /// Whether an entry names the current period.
+    /// Whether any entry refers to the current time period.
     is_current_used: AtomicBool,
     /// The periods in use, oldest first.
     periods: Mutex<Vec<u8>>,
@@ -42,7 +41,6 @@ pub struct UsageTable {
 }
 
 impl UsageTable {
-    /// An empty table.
     pub fn new(counts: bool, now_ms: u64) -> UsageTable {
         UsageTable {
             buckets: (0..LEAST_BUCKETS).map(|_| Bucket::default()).collect(),
@@ -55,8 +53,8 @@ impl UsageTable {
         }
     }
 
-    /// A larger copy, if `keys` need one and `most_bytes` allow it. Entries do not tell their new bucket, so each goes into all
-    /// that are possible.
+    /// Returns a larger copy of the table, if `keys` keys need one and `most_bytes` allows it. An entry has too few hash bits to
+    /// determine its new bucket, so it is copied into every candidate.
     pub fn grown(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
         let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
         let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
@@ -83,7 +81,8 @@ impl UsageTable {
     /// Records a use of the key with this hash.
     pub fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
-            // A first read may be a miss. The write that follows must leave a new key's counter, below that of a key with a hit.
+            // A first read may be a miss, so it starts one lower. The following write then yields the initial count, below that
+            // of a key with a hit.
             let first = INITIAL_COUNT - u8::from(!writes);
             self.state(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
@@ -99,7 +98,7 @@ impl UsageTable {
         self.set(hash, state);
     }
 
-    /// Sets a key's state.
+    /// Sets a key's LFU counter or LRU period.
     pub fn set(&self, hash: u64, state: u8) {
         let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
             [0, _] => None,
@@ -122,17 +121,17 @@ impl UsageTable {
         }
     }
 
-    /// A key's counter or period.
+    /// Returns a key's LFU counter or LRU period.
     pub fn state(&self, hash: u64) -> Option<u8> {
         self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
     }
 
-    /// When a period began.
+    /// Returns a period's start time in milliseconds since the epoch.
     pub fn start_of(&self, period: u8) -> u64 {
         self.starts[usize::from(period)].load(Relaxed)
     }
 
-    /// Lets time pass: lowers the counters, or begins a period. May pass over the whole table.
+    /// Advances time: decays the LFU counters, or starts a new LRU period. May scan the whole table.
     pub fn advance(&self, now_ms: u64, decay_minutes: u64) {
         let start = &self.starts[usize::from(self.current.load(Relaxed))];
         let elapsed = now_ms.abs_diff(start.load(Relaxed));
@@ -165,7 +164,7 @@ impl UsageTable {
         }
     }
 
-    /// Merges into their predecessors the periods that are shortest for their age. The current one stays.
+    /// Frees LRU period numbers by merging the periods that are shortest relative to their age. The current period is kept.
     fn merge(&self, periods: &mut Vec<u8>, now_ms: u64) {
         let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
         let age = |period: u8| u128::from(now_ms.saturating_sub(self.start_of(period))) + 1;
@@ -186,7 +185,7 @@ impl UsageTable {
             let [tag, state] = old.to_be_bytes();
             let new = u16::from_be_bytes([tag, change(state)]);
             if tag != 0 && new != old {
-                // A concurrent use wins.
+                // If the key was accessed concurrently, keep that update.
                 let _ = entry.compare_exchange(old, new, Relaxed, Relaxed);
             }
         }
@@ -203,13 +202,13 @@ impl UsageTable {
     }
 }
 
-/// By how much a counter falls in this time.
+/// Returns how much an LFU counter decays in `ms` milliseconds.
 pub fn decay_in(ms: u64, decay_minutes: u64) -> u8 {
     let steps = (ms / MINUTE_MS).checked_div(decay_minutes).unwrap_or(0);
     steps.try_into().unwrap_or(u8::MAX)
 }
 
-/// Never 0, which marks a free entry.
+/// Returns the hash bits stored in an entry. They are never 0, which marks a free entry.
 fn tag(hash: u64) -> u8 {
     ((hash >> 56) as u8).max(1)
 }
@@ -223,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_stay_within_a_fifth_through_merges_and_growth() {
+    fn lru_ages_stay_within_20_percent_after_period_merges_and_table_growth() {
         let table = UsageTable::new(false, 0);
         for second in 0..3_000 {
             table.advance(second * 1000, 1);
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frequent_key_outlasts_a_flood_and_its_counter_decays() {
+    fn lfu_counter_of_a_hot_key_survives_many_cold_keys_and_decays_over_time() {
         let table = UsageTable::new(true, 0);
         (0..10_000).for_each(|_| table.note(hash(0), true, 10));
         (1..200_000).for_each(|key| table.note(hash(key), true, 10));

@@ -1,4 +1,4 @@
-//! Work that takes long: a command with a million elements, a read of a large value.
+//! Long-running operations ("long work"), such as a command with a million elements or a read of a large value.
 //!
 //! ```text
 //! lock the region ─▶ count rows (Effort) ─┬─ few ─────────────────────▶ commit, unlock
@@ -34,17 +34,17 @@ use crate::base::timeouts::storage::LONG_WORK_RECHECK;
 use crate::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
 use crate::model::{Fault, KeySet};
 
-/// Bytes that take as long as a row.
+/// Processing this many bytes counts as the work of one row.
 pub const ROW_BYTES: usize = 1_024;
-/// Work on fewer rows is never refused for memory.
+/// An operation on fewer rows is never refused for lack of memory.
 const MEASURED_ROWS: usize = 32;
 
-/// Called in the thread of work that has become long. What it answers is dropped when that work ends.
+/// Called on the thread of an operation that has become long-running. The returned guard is dropped when the operation ends.
 pub type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
 
-/// The keys that long work holds.
+/// The registry of keys held by long-running operations.
 pub struct LongWork {
-    /// Rows from which on work is long.
+    /// The number of rows at which an operation counts as long-running.
     rows: usize,
     held: Mutex<Vec<(Region, Arc<KeySet>)>>,
     count: AtomicUsize,
@@ -53,32 +53,32 @@ pub struct LongWork {
     on_begin: OnceLock<OnLongWork>,
 }
 
-/// What the holder of a region's lock, or of a reservation, has done so far.
+/// Tracks the rows and memory used by the operation that holds a region's lock or a reservation.
 #[derive(Default)]
 pub(super) struct Effort {
     region: Option<Region>,
     rows: Cell<usize>,
-    /// Whether the work is stopped once it is long.
+    /// Whether to stop the operation once it becomes long-running.
     stops: bool,
     stopped: Cell<Option<Stop>>,
     long: RefCell<Option<Held>>,
-    /// Whether the work is stopped when it grows too much.
+    /// Whether to stop the operation if it needs too much memory.
     may_refuse: bool,
     growth: Option<RefCell<Growth>>,
 }
 
-/// Why work has to start over.
+/// Why an operation was stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// It has turned out to be long.
+    /// The operation is long-running, and must restart with a reservation of its keys.
     Long,
-    /// It needs a key that it had not named, and does not hold.
+    /// The operation accessed a key that it neither declared nor holds, and must restart with all keys.
     Strayed,
-    /// It needs more memory than is free: it fails, and is not started over.
+    /// The operation needs more memory than is available, and fails without a restart.
     NoMemory,
 }
 
-/// Keys that are noted as held until this is dropped.
+/// A guard that keeps keys registered as held by a long-running operation.
 pub(super) struct Held {
     all: Arc<LongWork>,
     region: Region,
@@ -98,18 +98,19 @@ impl LongWork {
         })
     }
 
-    /// Installs what is told of long work. Call it once.
+    /// Installs the callback that runs when an operation becomes long-running. Call it once.
     pub fn on_begin(&self, announce: OnLongWork) {
         let _ = self.on_begin.set(announce);
     }
 
-    /// Whether work on so many rows is long.
+    /// Returns whether an operation on this many rows counts as long-running.
     #[inline]
     pub fn is_long(&self, rows: usize) -> bool {
         rows >= self.rows
     }
 
-    /// Whether long work holds some of these keys of a region. Nearly always there is none, and `keys` is not called.
+    /// Returns whether a long-running operation holds any of these keys. `keys` is called only if the region has such an
+    /// operation.
     #[inline]
     pub fn holds(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         self.count.load(Ordering::Relaxed) > 0 && self.holds_any(region, keys)
@@ -118,25 +119,26 @@ impl LongWork {
     #[cold]
     fn holds_any(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let is_busy = self.held.lock().iter().any(|(at, _)| *at == region);
-        // Without the lock: finding the keys of a large command takes long.
+        // Compute the keys outside the lock, because that is slow for a large command.
         let keys = is_busy.then(keys);
         keys.is_some_and(|keys| overlaps(&self.held.lock(), region, &keys))
     }
 
-    /// Whether long work holds keys of a partition, in any database.
+    /// Returns whether a long-running operation holds keys of a partition, in any database.
     pub fn holds_in(&self, partition: Partition) -> bool {
         let held = self.held.lock();
         held.iter().any(|(at, _)| at.partition == partition)
     }
 
-    /// Whether long work holds all keys of a region.
+    /// Returns whether a long-running operation holds all keys of a region.
     pub(super) fn holds_whole(&self, region: Region) -> bool {
         let is_whole =
             |(at, keys): &(Region, Arc<KeySet>)| *at == region && **keys == KeySet::all();
         self.count.load(Ordering::Relaxed) > 0 && self.held.lock().iter().any(is_whole)
     }
 
-    /// Waits until some long work has ended, a moment at most. Answers false, at once, if the keys are free.
+    /// Returns false immediately if the keys are free. Otherwise waits until any long-running operation ends or a short timeout
+    /// passes, and returns true.
     pub async fn wait(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
         let is_held = overlaps(&self.held.lock(), region, keys);
@@ -153,7 +155,7 @@ impl LongWork {
             .wait_while(&mut held, |held| overlaps(held, region, keys));
     }
 
-    /// Notes keys as held. The caller has their region's lock.
+    /// Registers keys as held. The caller must hold their region's lock.
     pub(super) fn hold(self: &Arc<Self>, region: Region, keys: Arc<KeySet>) -> Held {
         self.held.lock().push((region, keys.clone()));
         self.count.fetch_add(1, Ordering::Relaxed);
@@ -172,14 +174,14 @@ fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bo
 }
 
 impl Effort {
-    /// The region's lock was taken.
+    /// Starts counting rows, after the region's lock is acquired.
     #[inline]
     pub fn begin(&mut self, region: Region) {
         self.region = Some(region);
         self.rows.set(0);
     }
 
-    /// It is about to be released.
+    /// Resets the tracking, before the region's lock is released.
     #[inline]
     pub fn end(&mut self) {
         self.begin_commit();
@@ -190,7 +192,8 @@ impl Effort {
         }
     }
 
-    /// Says what may stop the work, which has changed nothing yet: its length, and its memory.
+    /// Allows the operation to be stopped for running long (`when_long`) or for lack of memory (`may_refuse`). It must not have
+    /// changed anything yet.
     #[inline]
     pub fn allow_stops(&mut self, when_long: bool, may_refuse: bool) {
         self.stops = when_long;
@@ -199,13 +202,13 @@ impl Effort {
         }
     }
 
-    /// Claims the memory for the commit of so many rows. Fails if the work is to stop.
+    /// Claims the memory needed to commit `rows` rows. Fails if the operation must stop.
     #[inline]
     pub fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
         self.grow(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
-    /// From here on the work changes rows, and nothing stops it.
+    /// Prevents further stops, because the operation is about to change rows.
     #[inline]
     pub fn begin_commit(&mut self) {
         (self.stops, self.may_refuse) = (false, false);
@@ -221,20 +224,20 @@ impl Effort {
         }
     }
 
-    /// Why the work has to start over, if it has to. A command may have ignored the error that told it.
+    /// Returns why the operation was stopped, if it was. Callers must check this, because a command may ignore the error.
     #[inline]
     pub fn stopped(&self) -> Option<Stop> {
         self.stopped.get()
     }
 
-    /// Stops the work, and answers the error that ends its command.
+    /// Marks the operation as stopped, and returns the error that aborts its command.
     #[cold]
     pub fn stop(&self, why: Stop) -> Fault {
         self.stopped.set(self.stopped.get().or(Some(why)));
         Fault::Stopped
     }
 
-    /// Counts rows that are about to be touched. Fails if the work is to stop.
+    /// Counts rows that are about to be accessed. Fails if the operation must stop.
     #[inline]
     pub fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
@@ -265,14 +268,13 @@ impl Effort {
         }
     }
 
-    /// The rows that were counted so far.
     pub fn rows(&self) -> usize {
         self.rows.get()
     }
 }
 
 impl Held {
-    /// Tells of the work, in its own thread. That may take a moment.
+    /// Runs the [`OnLongWork`] callback on the operation's thread. May block briefly.
     pub fn announce(&mut self) {
         self.announcement = self
             .all

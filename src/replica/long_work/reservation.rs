@@ -1,18 +1,18 @@
-//! Reservations: long work on some keys of a region, while commands for its other keys go on.
+//! Reservations let a long-running operation hold some keys of a region while commands on its other keys continue.
 //!
 //! ```text
-//! lock: split ─▶ evaluate ─▶ lock: take dots ─▶ commit, fill the cache, tell peers ─▶ lock: rejoin
+//! lock: split ─▶ evaluate ─▶ lock: take dots ─▶ commit, fill the cache, replicate ─▶ lock: rejoin
 //!                    ▲                │
-//!                    └────────────────┘ others have issued dots meanwhile
+//!                    └────────────────┘ other commands have issued dots meanwhile
 //! ```
 //!
-//! The work gets a [`RegionState`] of its own, split off the region's: what is derived from the rows of its keys, and a
-//! copy of the clock. It runs the ordinary apply path on that, without the lock. Until the two rejoin, only work that names
-//! other keys is let in. Whatever concerns the whole region (a sync, a sweep, a clear, a checkpoint, another reservation)
-//! waits, so none of it ever sees half of the work.
+//! The operation gets a private [`RegionState`], split off the region's, with a copy of the clock and the state derived from its
+//! keys' rows. It applies its changes to that state without the lock. Until the two states are merged, only operations on other
+//! keys may run. Operations on the whole region (a sync, a purge, a flush, a checkpoint, another reservation) wait, so they never
+//! see a partial change.
 //!
-//! The dots of one command are consecutive, and some are part of row keys. So a command that finds its dots taken is
-//! evaluated again with as many, which are set aside for it first. Dots that it then does not use are never issued.
+//! The dots of one command are consecutive, and some are part of row keys. If another command has used those dots meanwhile, the
+//! same number of dots is reserved and the command is evaluated again. Reserved dots that stay unused are never issued.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -23,30 +23,30 @@ use crate::model::{Fault, KeySet};
 use crate::replica::region::{Fence, RegionState, Tally};
 use crate::replica::region_table::{Locked, RegionTable};
 
-/// The keys that a command names, and what is known of its length.
+/// The keys that a command declares, and its expected duration.
 #[derive(Clone, Copy)]
 pub struct Demand<'a> {
-    /// Called only where long work is involved. A command that needs other keys is started over, with all keys.
+    /// Returns the declared keys; called only if a long-running operation is involved. A command that accesses other keys
+    /// restarts with all keys.
     pub keys: &'a dyn Fn() -> KeySet,
-    /// What becomes of it if it is long.
     pub length: Length,
-    /// Whether it may be refused for the memory that it takes, as a client's command may.
+    /// Whether the operation may be refused for lack of memory, as client commands may.
     pub may_refuse: bool,
 }
 
-/// What is known of the length of some work.
+/// An operation's expected duration, which decides whether it locks the region or reserves its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Length {
-    /// It gets a reservation if it turns out to be long.
+    /// Starts under the region's lock, and restarts with a key reservation if it runs long.
     Unknown,
-    /// It gets one at once.
+    /// Reserves its keys immediately.
     Long,
-    /// It keeps the region's lock however long it takes.
+    /// Keeps the region's lock however long it runs.
     Any,
 }
 
 impl Demand<'static> {
-    /// All keys of a region, under its lock. Such work is never started over.
+    /// Requests all keys of a region, under its lock. Such an operation is never restarted.
     pub const WHOLE: Self = Demand {
         keys: &KeySet::all,
         length: Length::Any,
@@ -54,7 +54,7 @@ impl Demand<'static> {
     };
 }
 
-/// The state on which some work is done.
+/// Access to a region's state, through its lock or a reservation of keys.
 pub(in crate::replica) enum Access<'a> {
     Locked(Locked<'a>),
     Reserved(Box<Reservation<'a>>),
@@ -65,9 +65,9 @@ pub(in crate::replica) struct Reservation<'a> {
     regions: &'a RegionTable,
     region: Region,
     state: RegionState,
-    /// The region's tally when the state was split off.
+    /// The region's key counts when the reservation began.
     counts: Tally,
-    /// The last counter that is set aside for the work.
+    /// The highest dot counter reserved for the operation.
     dots_until: u64,
     _held: Held,
 }
@@ -94,7 +94,7 @@ impl RegionTable {
         }
     }
 
-    /// The region's lock, or a reservation, once these keys are free.
+    /// Waits until the demanded keys are free, then locks the region or reserves the keys.
     #[inline]
     pub(in crate::replica) fn access(
         &self,
@@ -133,7 +133,8 @@ impl RegionTable {
 }
 
 impl Access<'_> {
-    /// Whether a draft may have the dots up to `last`. If not, it has to be made again from the state's new counter.
+    /// Claims the dots up to `last` for a draft. If this returns false, the draft must be evaluated again from the state's new
+    /// counter.
     #[inline]
     pub fn take_dots(&mut self, last: u64) -> bool {
         match self {

@@ -1,7 +1,8 @@
-//! The blobs of a replica, and when they may go.
+//! Reference counting for blobs, the files that hold very large values.
 //!
-//! A blob is deleted when its last [`Blob`] is dropped. Readers hold one, and so does the [`BlobTable`] while a stored row
-//! names it. Deleting a large file takes long, so dropping only notes it for the next [reclaim](super::Pages::reclaim).
+//! A blob is deleted when its last [`Blob`] handle is dropped. Readers hold a handle, and so does the [`BlobTable`] while a
+//! stored row refers to the blob. Deleting a large file is slow, so dropping only queues it for the next
+//! [reclaim](super::Pages::reclaim).
 
 use std::any::Any;
 use std::ops::Range;
@@ -17,20 +18,20 @@ use crate::causality::{Cell, Text};
 use crate::model::Fault;
 use crate::storage::{BlobWriter, Blobs, Store, StoreError};
 
-/// The blobs of a store, and those of them that nobody needs any more.
+/// A store's blob files, and the ids of those awaiting deletion.
 pub(super) struct BlobStore {
     pub files: Arc<dyn Blobs>,
     pub unused: Mutex<Vec<u64>>,
 }
 
-/// A blob that is in use.
+/// A handle that keeps a blob from being deleted.
 pub(super) struct Blob {
     pub id: u64,
     pub len: usize,
     pub store: Arc<BlobStore>,
 }
 
-/// The blobs that stored rows name, each with how many do. A copy costs nothing, and keeps them all.
+/// The blobs that stored rows refer to, with reference counts. A clone is cheap, and keeps all its blobs alive.
 #[derive(Clone)]
 pub(super) struct BlobTable(RedBlackTreeMapSync<u64, (Arc<Blob>, usize)>);
 
@@ -51,7 +52,7 @@ impl BlobStore {
 }
 
 impl Blob {
-    /// The blob that a text is, if it is one of `store`.
+    /// Returns the blob that backs `text`, if it belongs to `store`.
     pub fn of(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
         let LargeText::Open(source) = text.large()? else {
             return None;
@@ -95,13 +96,13 @@ impl BlobTable {
         self.0.keys().copied()
     }
 
-    /// One more row names a blob.
+    /// Increments a blob's reference count.
     pub fn add(&mut self, blob: Arc<Blob>) {
         let uses = self.0.get(&blob.id).map_or(0, |(_, uses)| *uses);
         self.0.insert_mut(blob.id, (blob, uses + 1));
     }
 
-    /// Counts the blobs that a stored cell names.
+    /// Increments the reference count of each blob that a stored cell refers to.
     pub fn add_named(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
         let texts = stored.texts().filter_map(Text::paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
@@ -117,7 +118,7 @@ impl BlobTable {
         }
     }
 
-    /// One row fewer names a blob; answers it.
+    /// Decrements a blob's reference count, and returns the blob.
     pub fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
         check!(
             self.0.contains_key(&id),
@@ -152,7 +153,7 @@ impl NewBlob {
         self.writer.write(bytes).map_err(unwritten)
     }
 
-    /// Syncs it, and answers it as a text that a row can take without a copy. Blocks.
+    /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
     pub fn finish(self) -> Result<Text, Fault> {
         self.finish_blob().map(|blob| Text::open(blob))
     }

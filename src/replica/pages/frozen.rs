@@ -1,4 +1,4 @@
-//! Paged texts as they were at one moment, for readers that go on after the region's lock is released.
+//! Snapshots of paged values, for readers that continue after the region's lock is released.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use crate::model::Fault;
 use crate::model::text::load_open;
 use crate::storage::{Damage, Frozen};
 
-/// The texts of a region whose lock was held when this was made.
+/// A snapshot of a region's paged values, taken under its lock.
 pub(in crate::replica) struct FrozenPages {
-    /// None where only blobs will be read.
+    /// `None` if only blobs will be read.
     pub(super) stored: Option<Arc<dyn Frozen>>,
     pub(super) pending: PageRows,
     pub(super) blobs: BlobTable,
@@ -29,7 +29,7 @@ struct FrozenText {
 }
 
 impl FrozenPages {
-    /// One of its texts.
+    /// Returns a handle that reads a value from this snapshot.
     pub fn open(self: &Arc<Self>, paged: &Paged) -> Text {
         Text::open(Arc::new(FrozenText {
             pages: self.clone(),
@@ -37,7 +37,7 @@ impl FrozenPages {
         }))
     }
 
-    /// Makes the paged texts of a cell whole, or open if they have `open_from` bytes.
+    /// Loads a cell's paged values into memory. Values of at least `open_from` bytes become read handles instead.
     pub fn resolve(self: &Arc<Self>, cell: &mut Cell, open_from: usize) -> Result<(), Fault> {
         for text in cell.texts_mut() {
             if let Some(open) = text.paged().map(|paged| self.open(paged)) {
@@ -52,7 +52,7 @@ impl FrozenPages {
     }
 }
 
-/// Makes the paged texts of a cell whole, from nothing but the store that it is in now.
+/// Loads a cell's paged values into memory, reading directly from `store`.
 pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large() {
         return Ok(());

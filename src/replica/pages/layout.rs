@@ -1,14 +1,14 @@
-//! How a paged text lies in the space `pages`, and reading a range of it.
+//! The layout of a large value in the `pages` keyspace, and range reads over it.
 //!
 //! ```text
 //! 0 · id (8) · page (4) · 0            →  a page: up to 32 KiB from its beginning
 //! 0 · id (8) · page (4) · 1 + sector   →  a sector of that page: up to 512 bytes from its beginning
-//! 1 · id (8)                           →  nothing: the text is deleted, and its rows are still to be removed
+//! 1 · id (8)                           →  empty: the value is deleted, and its rows await removal
 //! ```
 //!
-//! A sector lies over its page, a page over the text's extents, and those over zeros. A row covers as many bytes as it
-//! has. So writing a few bytes costs one sector however long the text is, a gap costs nothing, and a text never takes more
-//! than three times its length.
+//! Sectors override pages, pages override the value's blob extents, and all other bytes read as zero. A row overrides only as
+//! many bytes as it contains. So a small write costs one sector however long the value is, a gap costs nothing, and a value never
+//! takes more than three times its length.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,14 +27,14 @@ pub(super) const SECTOR_BYTES: usize = 512;
 const ROWS: u8 = 0;
 const DELETED: u8 = 1;
 
-/// Rows that are set, or removed.
+/// Page rows to write (`Some`) or delete (`None`).
 pub(super) type PageRows = BTreeMap<Bytes, Option<Bytes>>;
 
-/// The rows and blobs of paged texts, in one state.
+/// A consistent view of the pages and blobs of large values.
 pub(super) trait PageSource {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault>;
 
-    /// The rows of `[from, to)`, ascending.
+    /// Returns the rows of `[from, to)` in ascending order.
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault>;
 
     fn blobs(&self) -> BlobTable;
@@ -42,30 +42,30 @@ pub(super) trait PageSource {
     fn damage(&self) -> &Damage;
 }
 
-/// The row of the page that `offset` lies in.
+/// Returns the row key of the page that contains `offset`.
 pub(super) fn page_key(id: u64, offset: usize) -> Bytes {
     key(id, offset, 0)
 }
 
-/// The row of the sector that `offset` lies in.
+/// Returns the row key of the sector that contains `offset`.
 pub(super) fn sector_key(id: u64, offset: usize) -> Bytes {
     key(id, offset, 1 + (offset % PAGE_BYTES / SECTOR_BYTES) as u8)
 }
 
-/// The range of all rows of a text.
+/// Returns the key range of all pages and sectors of a value.
 pub(super) fn all_keys(id: u64) -> Range<Bytes> {
     page_key(id, 0)..[&[ROWS][..], &id.to_be_bytes(), &[u8::MAX]].concat().into()
 }
 
-/// The row that says that a text is deleted.
+/// Returns the key of a value's deletion marker.
 pub(super) fn deleted_key(id: u64) -> Bytes {
     [&[DELETED][..], &id.to_be_bytes()].concat().into()
 }
 
-/// The range of all such rows.
+/// The key range of all deletion markers.
 pub(super) const DELETED_KEYS: Range<&[u8]> = &[DELETED]..&[DELETED + 1];
 
-/// The text that such a row is about.
+/// Returns the value id in a deletion marker's key.
 pub(super) fn deleted_id(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
 }
@@ -79,14 +79,14 @@ fn key(id: u64, offset: usize, within: u8) -> Bytes {
     key.into()
 }
 
-/// Where in its text the bytes of a row begin.
+/// Returns the offset of a page or sector within its value.
 fn offset_of(key: &[u8]) -> Option<usize> {
     let [page @ .., within] = *key.last_chunk::<5>()?;
     let sector = usize::from(within.saturating_sub(1));
     Some(u32::from_be_bytes(page) as usize * PAGE_BYTES + sector * SECTOR_BYTES)
 }
 
-/// Reads a range, which is not empty. What lies behind the text's end reads as zeros.
+/// Reads a non-empty range of a value. Bytes past its end read as zeros.
 pub(super) fn read(
     source: &impl PageSource,
     paged: &Paged,
@@ -128,7 +128,7 @@ pub(super) fn read(
     Ok(out.into())
 }
 
-/// The first offset from `start` on that none of the layers covers.
+/// Returns the first offset from `start` on that none of the layers covers.
 fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
     let mut spans: Vec<_> = layers
         .iter()
@@ -140,8 +140,8 @@ fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
     spans.into_iter().fold(start, extend)
 }
 
-/// The rows that may reach into a range, each with its offset, in the order in which they lie over each other. A lookup
-/// costs a fraction of a range, so rows are looked up wherever their keys are few.
+/// Returns the pages and sectors that may overlap `range`, with their offsets; later ones override earlier ones. Uses point
+/// lookups when there are few keys, because they are much cheaper than a range scan.
 fn rows_over(
     source: &impl PageSource,
     paged: &Paged,
@@ -171,7 +171,7 @@ fn rows_over(
     Ok(rows)
 }
 
-/// Stored rows with `later` ones in their place; both ascending.
+/// Overlays the `later` writes and deletions on the stored rows. Both inputs must be sorted.
 pub(super) fn merged<'a>(
     stored: Vec<(Bytes, Bytes)>,
     later: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,

@@ -5,15 +5,14 @@
 //!                                                          └▶ blobs: see `blob`
 //! ```
 //!
-//! Pages are this replica's own way to store a version, and have no dots. A version owns its pages alone, and they change
-//! only in the batch that changes its row. So a version is replaced, kept as a sibling, expired and synced as a whole, and
-//! rule 13 (patches) is all that causality knows of pages. A patch supersedes its base, and so may write into the base's pages.
+//! Pages are a local storage format for a version, and have no dots. Each page belongs to one version, and changes only in the
+//! batch that changes the version's row. So a version is replaced, kept as a sibling, expired and synced as a whole, and only
+//! rule 13 (patches) concerns pages. A patch supersedes its base version, and may therefore overwrite the base's pages.
 //!
-//! Under its region's lock a text is read from the store, below what is on its way there. Any other reader first
-//! [opens](Pages::open) it.
+//! Under the region's lock, a value is read from the store, overlaid with uncommitted pages. A reader that continues without the
+//! lock first [opens](Pages::open) a snapshot.
 //!
-//! Deliberately absent: pages that two live versions share. Siblings and copies are rare, and counting references would
-//! cost every write.
+//! Live versions never share pages: siblings and copies are rare, and reference counting would slow every write.
 
 mod blob;
 mod frozen;
@@ -45,7 +44,6 @@ use crate::model::text::{load_open, parts_of};
 use crate::model::{Fault, RowKey, TextSizes};
 use crate::storage::{Committer, Damage, DamagedPart, Space, Store, StoreError, Ticket};
 
-/// The pages and blobs of a replica.
 pub struct Pages {
     store: Arc<dyn Store>,
     committer: Committer,
@@ -55,27 +53,27 @@ pub struct Pages {
     pending: Mutex<Pending>,
     blob_store: Arc<BlobStore>,
     blobs: Mutex<BlobTable>,
-    /// Blobs that were written ahead for arguments, by the place of those in memory.
+    /// Blobs written in advance for large command arguments, keyed by the argument's address and length.
     prepared: Mutex<BTreeMap<(usize, usize), Arc<Blob>>>,
     garbage: Mutex<Garbage>,
     damage: Arc<Damage>,
 }
 
-/// Rows that were submitted, and that the store may not have yet.
+/// Pages that were submitted to storage and may not be committed yet.
 #[derive(Default)]
 struct Pending {
     rows: BTreeMap<Bytes, (Option<Bytes>, Ticket)>,
     order: VecDeque<(Ticket, Bytes)>,
 }
 
-/// As long as it lives, storing these very bytes takes no time.
+/// Keeps a blob that was written in advance for a buffer, so that storing that buffer needs no further file write.
 pub struct Prepared {
     pages: Arc<Pages>,
     bytes: Bytes,
 }
 
 impl Pages {
-    /// Ids count up from `first_id`, which is random: no two lives of a directory give the same.
+    /// Value ids count up from `first_id`, which must be random so that no two runs use the same ids.
     pub(super) fn new(
         store: Arc<dyn Store>,
         committer: Committer,
@@ -97,22 +95,21 @@ impl Pages {
         }
     }
 
-    /// The sizes at which texts change their form.
+    /// Returns the size thresholds at which values move into pages and blobs.
     pub fn sizes(&self) -> TextSizes {
         self.sizes
     }
 
-    /// The memory that large things in flight may take on this node.
+    /// Returns this node's memory budget for large data in transit.
     pub fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
-    /// What is known to be damaged in the store.
     pub(super) fn damage(&self) -> &Damage {
         &self.damage
     }
 
-    /// The parts of a stored text that are known to be damaged.
+    /// Returns the parts of a stored value that are known to be damaged.
     pub(super) fn damaged_parts(&self, text: &Text) -> Vec<DamagedPart> {
         let Some(paged) = text.paged() else {
             return Vec::new();
@@ -122,12 +119,12 @@ impl Pages {
         parts.filter(|part| self.damage.has(part)).collect()
     }
 
-    /// Begins a blob. Blocks.
+    /// Starts writing a blob of `len` bytes. Blocks.
     pub fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 
-    /// Whether storing these bytes would have to write a blob under the region's lock.
+    /// Returns whether storing these bytes would have to write a blob under the region's lock.
     #[inline]
     pub fn needs_preparing(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob && !self.prepared.lock().contains_key(&place(bytes))
@@ -141,8 +138,8 @@ impl Pages {
         Ok(Prepared { pages, bytes })
     }
 
-    /// The form in which a piece of a new version leaves in a delta, if that is another: a blob if it is large enough,
-    /// which peers then fetch from the disk, or else whole.
+    /// Converts part of a new value for sending in a delta: into a blob, which peers fetch from disk, if it is large enough, and
+    /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
     pub(super) fn to_send(&self, piece: &Text) -> Result<Option<Text>, Fault> {
         match piece.large() {
             _ if piece.len() >= self.sizes.blob => Ok(Some(Text::open(self.blob_of(piece)?))),
@@ -151,12 +148,13 @@ impl Pages {
         }
     }
 
-    /// Reads a range of a text whose region's lock is held.
+    /// Reads a range of a value. The caller must hold the region's lock.
     pub(super) fn read(&self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
         layout::read(self, paged, range)
     }
 
-    /// Opens a text whose region's lock is held. It keeps no more from being deleted than it needs.
+    /// Returns a snapshot handle for one value, which keeps only that value's blobs alive. The caller must hold the region's
+    /// lock.
     pub(super) fn open(&self, paged: &Paged) -> Result<Text, Fault> {
         let (all, mut blobs) = (self.blobs(), BlobTable::default());
         for extent in &paged.extents {
@@ -174,7 +172,7 @@ impl Pages {
         Ok(Arc::new(frozen).open(paged))
     }
 
-    /// All texts of a region whose lock is held, as they are now.
+    /// Returns a snapshot of all paged values of a region whose lock the caller holds.
     pub(super) fn freeze(&self) -> Result<Arc<FrozenPages>, Fault> {
         let pending = self.pending_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
         Ok(Arc::new(FrozenPages {
@@ -185,7 +183,7 @@ impl Pages {
         }))
     }
 
-    /// Takes changes into memory that the committer has under `ticket`.
+    /// Updates the in-memory state for page changes that were submitted with `ticket`.
     #[inline]
     pub(super) fn submitted(&self, changes: PageChanges, ticket: Ticket) {
         if changes.is_empty() {
@@ -215,7 +213,7 @@ impl Pages {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A blob with the bytes of a text that is whole or open. Blocks, unless there is one.
+    /// Returns a blob with the bytes of `text`. Blocks to write one if none exists.
     fn blob_of(&self, text: &Text) -> Result<Arc<Blob>, Fault> {
         let known = match text {
             Text::Whole(bytes) => self.prepared.lock().get(&place(bytes)).cloned(),
@@ -231,8 +229,8 @@ impl Pages {
         blob.finish_blob()
     }
 
-    /// The rows of a range that the store may not have yet. They are read before the store is: one that is forgotten here
-    /// in between is there.
+    /// Returns the possibly uncommitted pages of a range. Call it before reading the store, so that a page committed in between
+    /// is not missed.
     fn pending_in(&self, keys: &Range<Bytes>) -> PageRows {
         let latest = self.latest();
         let pending = self.pending.lock();
@@ -242,7 +240,7 @@ impl Pages {
             .collect()
     }
 
-    /// The latest submission that reads may see. After a failure, that is the last committed one.
+    /// Returns the ticket of the latest write that reads may see. After a commit failure, only committed writes are visible.
     fn latest(&self) -> Ticket {
         if self.committer.has_failed() {
             self.committer.committed()
@@ -293,7 +291,7 @@ impl Drop for Prepared {
     }
 }
 
-/// Whether a row holds what a client stored. All others are small, and are read without asking for pages.
+/// Returns whether a row can hold a client's large value. All other rows are small, and never have pages.
 pub(super) fn may_be_paged(row: &[u8]) -> bool {
     let holders = [
         Tag::HEAD,
@@ -305,7 +303,7 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
     RowKey::split(row).is_some_and(|(tag, _)| holders.contains(&tag))
 }
 
-/// Tells bytes apart from all others for as long as they are held.
+/// Returns a buffer's address and length, which identify it for as long as it is alive.
 fn place(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
 }

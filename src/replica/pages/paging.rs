@@ -1,4 +1,4 @@
-//! Storing the large texts of a cell, and freeing those that it no longer has.
+//! Writes a row's large values into pages, and frees the pages of removed values.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use crate::model::Fault;
 use crate::model::text::load_open;
 use crate::storage::{Change, Damage, Space};
 
-/// A text of up to so many pages, and without sectors, is removed in the batch that deletes it.
+/// The pages of a value are removed in the batch that deletes it if there are at most this many, and no sectors.
 const REMOVED_AT_ONCE: usize = 128;
 
-/// What one submission changes of pages and blobs. Nothing of it counts before [`Pages::submitted`].
+/// The page and blob changes of one batch. They take effect in [`Pages::submitted`].
 #[derive(Default)]
 pub(in crate::replica) struct PageChanges {
     pub(super) rows: PageRows,
     pub(super) adopted: Vec<Arc<Blob>>,
     pub(super) released: Vec<u64>,
-    /// Texts whose rows are left to [`Pages::reclaim`].
+    /// The ids of deleted values whose pages [`Pages::reclaim`] removes later.
     pub(super) deleted: Vec<u64>,
 }
 
@@ -34,7 +34,6 @@ impl PageChanges {
         self.rows.is_empty() && self.adopted.is_empty() && self.released.is_empty()
     }
 
-    /// The changes for the store.
     pub fn changes(&self) -> impl Iterator<Item = Change> {
         self.rows.iter().map(|(key, value)| Change {
             space: Space::Pages,
@@ -43,7 +42,7 @@ impl PageChanges {
         })
     }
 
-    /// Frees all texts of a stored cell.
+    /// Frees the pages and blobs of all values in a stored cell.
     pub fn free_all(&mut self, stored: &Cell) {
         let all = stored.texts().filter_map(Text::paged);
         all.for_each(|paged| self.free(paged));
@@ -63,22 +62,22 @@ impl PageChanges {
     }
 }
 
-/// The pages as they are with some changes that are not submitted yet.
+/// A view of the pages that includes changes not yet submitted.
 struct Writer<'a> {
     pages: &'a Pages,
     changes: &'a mut PageChanges,
 }
 
 impl Pages {
-    /// Whether [`Pages::store_cell`] has anything to do for a cell, if its row had no large text.
+    /// Returns whether a cell has a large value, which [`Pages::store_cell`] must process.
     #[inline]
     pub(in crate::replica) fn concerns(&self, cell: &Cell) -> bool {
         let is_large = |text: &Text| text.large().is_some() || text.len() > self.sizes.paged;
         cell.texts().any(is_large)
     }
 
-    /// Gives the texts of `cell` the form in which they are stored. `stored` is what its row has now, hidden versions
-    /// included: a version that stays keeps its pages, a patch takes over those of its base, and all others are freed.
+    /// Moves the large values of `cell` into pages. `stored` is the row's current cell, including hidden versions. A surviving
+    /// version keeps its pages, a patch takes over those of its base, and all other pages are freed.
     pub(in crate::replica) fn store_cell(
         &self,
         changes: &mut PageChanges,
@@ -143,11 +142,11 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes a text that is whole or open at an offset.
+    /// Writes `text` into a paged value at `offset`.
     fn write(&mut self, paged: &mut Paged, offset: usize, text: &Text) -> Result<(), Fault> {
         let len = text.len();
         paged.is_dense &= offset <= paged.len;
-        // An extent lies below all rows, so it can only be where none is.
+        // Pages override blob extents, so a new extent can only go past the current end of the value.
         if len >= self.pages.sizes.blob && offset >= paged.len {
             let blob = self.pages.blob_of(text)?;
             paged.extents.push(Extent {

@@ -1,5 +1,5 @@
-//! The large pieces of intents. Each is a blob, which the intent's record keeps alive as a row does. A row takes a value's
-//! blob over without a copy.
+//! Stores the large parts of intents as blobs. An intent's record references a blob as a row does, and the row later adopts the
+//! blob without copying it.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use crate::model::{Delta, Fault};
 use crate::storage::Ticket;
 
 impl Pages {
-    /// Gives the values of deltas the form in which they are sent, and returns the pieces of their intent. Blocks if one is large.
+    /// Converts the deltas' large values for sending, and returns the encoded pieces of their intent. Blocks if a piece needs a
+    /// blob.
     pub fn pieces_of(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
         for delta in &mut *deltas {
             replace_pieces(delta, |row, piece| {
@@ -34,7 +35,7 @@ impl Pages {
         Ok(pieces)
     }
 
-    /// Keeps the blobs of pieces, and returns the pieces as a record names them.
+    /// Takes a reference to each piece's blob, and returns the pieces with blobs replaced by their ids, for storing.
     pub(in crate::replica) fn keep_pieces(&self, pieces: &[Text]) -> Result<Vec<Text>, Fault> {
         let keep = |piece: &Text| match Blob::of(piece, &self.blob_store) {
             Some(blob) => {
@@ -47,7 +48,7 @@ impl Pages {
         pieces.iter().map(keep).collect()
     }
 
-    /// Keeps and opens the blobs that a stored record names.
+    /// Opens, and takes a reference to, each blob that a stored intent refers to.
     pub(in crate::replica) fn open_pieces(&self, pieces: &mut [Text]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
@@ -66,7 +67,7 @@ impl Pages {
         }
     }
 
-    /// Releases the blobs of a record that `ticket` removes.
+    /// Releases the blobs of an intent whose deletion was submitted with `ticket`.
     pub(in crate::replica) fn release_pieces(&self, pieces: &[Text], ticket: Ticket) {
         for blob in pieces
             .iter()

@@ -1,4 +1,4 @@
-//! Giving back the room of deleted texts, and finding after a start what a former life left behind.
+//! Reclaims the space of deleted large values, including garbage left by a previous run.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -14,22 +14,22 @@ use crate::model::Fault;
 use crate::model::row::after;
 use crate::storage::{Change, Space, StoreError, Ticket};
 
-/// Rows, and their bytes, that one turn reads to remove them.
+/// The maximum (rows, bytes) of pages removed in one batch.
 const TURN: (usize, usize) = (2_000, 4 << 20);
 
-/// What has been deleted and still takes room.
+/// Deleted values that still occupy disk space.
 #[derive(Default)]
 pub(super) struct Garbage {
-    /// Blobs, each with the submission after which no row names it.
+    /// Blobs, each with the commit ticket of the write that released it.
     blobs: Vec<(Ticket, Arc<Blob>)>,
     texts: VecDeque<DeletedText>,
 }
 
 struct DeletedText {
     id: u64,
-    /// After this submission the store has all of its rows.
+    /// Once this ticket is committed, all of the value's pages are in the store.
     ticket: Ticket,
-    /// The rows before this one are removed.
+    /// The row at which removal resumes.
     from: Bytes,
 }
 
@@ -46,15 +46,15 @@ impl Garbage {
 }
 
 impl Pages {
-    /// Counts the blobs of a row that the scan at the start came by.
+    /// Counts the blob references of a row during the startup scan.
     pub(in crate::replica) fn take_in(&self, stored: &Cell) {
         self.blobs.lock().add_named(stored, &self.blob_store);
     }
 
-    /// After that scan: notes the blobs that no row names, and the texts whose removal was interrupted.
+    /// Queues unreferenced blobs and partly removed values for deletion. Call it after the startup scan.
     ///
     /// # Errors
-    /// If a row names a blob that is not there.
+    /// Fails if a row refers to a missing blob.
     pub(in crate::replica) fn find_garbage(&self) -> Result<(), StoreError> {
         let listed = self.blob_store.files.list()?;
         let mut unused: BTreeSet<u64> = listed.into_iter().collect();
@@ -73,7 +73,6 @@ impl Pages {
         Ok(())
     }
 
-    /// Whether [`Pages::reclaim`] has anything to do.
     pub fn has_garbage(&self) -> bool {
         let garbage = self.garbage.lock();
         !garbage.blobs.is_empty()
@@ -82,19 +81,19 @@ impl Pages {
             || !self.pending.lock().rows.is_empty()
     }
 
-    /// Deletes the blobs that nobody needs, and some rows of deleted texts; says whether there are more of those. Blocks.
+    /// Deletes unused blobs and one batch of the pages of deleted values. Returns whether more pages remain. Blocks.
     pub fn reclaim(&self) -> Result<bool, Fault> {
         let committed = self.committer.committed();
         self.pending.lock().forget_until(committed);
         let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
         if self.garbage.lock().blobs.iter().any(is_due) {
-            // A power cut must not bring back a row whose blob is gone.
+            // Sync first, so that a power failure cannot restore a row whose blob is deleted.
             self.committer.sync().map_err(store_fault)?;
             self.garbage.lock().blobs.retain(|blob| !is_due(blob));
         }
         let unused = std::mem::take(&mut *self.blob_store.unused.lock());
         for id in unused {
-            // One that stays is found again at the next start.
+            // If the deletion fails, the next start finds the blob again.
             if let Err(error) = self.blob_store.files.remove(id) {
                 tracing::warn!("A deleted value still takes room: {error}");
             }

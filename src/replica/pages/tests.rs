@@ -1,4 +1,4 @@
-//! Paged texts on replicas over stores in memory, against plain vectors.
+//! Tests paged values on in-memory replicas against plain vectors.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ fn new(actor: u64) -> (Arc<MemoryStore>, Replica) {
     (store.clone(), open_with(&store, actor, 1_000))
 }
 
-/// Bytes of which no two neighbours are alike, and none is zero.
+/// Returns non-zero bytes in which adjacent bytes differ.
 fn noise(len: usize, salt: usize) -> Bytes {
     (0..len).map(|at| ((at + salt) % 251 + 1) as u8).collect()
 }
@@ -79,7 +79,7 @@ fn opened(replica: &Replica) -> Text {
     open.unwrap()
 }
 
-/// How many rows of pages and how many blobs are left once all is reclaimed.
+/// Reclaims all garbage, and returns the numbers of remaining page rows and blobs.
 fn left_over(replica: &Replica) -> (usize, usize) {
     replica.committer().commit_pending();
     while replica.reclaimer().reclaim_space().unwrap() || replica.committer().commit_pending() > 0 {
@@ -94,7 +94,7 @@ fn left_over(replica: &Replica) -> (usize, usize) {
 #[derive(Debug, Clone)]
 enum Deed {
     Set(usize),
-    /// Several writes in one draft; without an offset, at the end.
+    /// Several (offset, length) writes in one draft. A write without an offset appends.
     Write(Vec<(Option<usize>, usize)>),
     SetAndAppend(usize, usize),
     Expire,
@@ -103,7 +103,7 @@ enum Deed {
     Restart,
 }
 
-/// Sizes and places at and around the edges of sectors, pages and blobs.
+/// Generates sizes and offsets at and around sector, page and blob boundaries.
 fn size() -> impl Strategy<Value = usize> {
     let edge = prop::sample::select(vec![
         1,
@@ -165,9 +165,9 @@ fn perform(replica: &Replica, model: &mut Vec<u8>, deed: &Deed, salt: usize) -> 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// On the replica that writes, on one that is told, and for readers that opened the text earlier.
+    /// Checks the writing replica, a peer that applies its deltas, and readers that opened the value earlier.
     #[test]
-    fn a_text_is_what_was_written_and_takes_no_room_once_it_is_deleted(deeds in prop::collection::vec(deed(), 1..14), from in size(), len in size()) {
+    fn paged_value_reads_back_as_written_and_frees_its_space_when_deleted(deeds in prop::collection::vec(deed(), 1..14), from in size(), len in size()) {
         let ((store, mut replica), (_, peer)) = (new(1), new(2));
         let (mut model, mut readers) = (Vec::new(), Vec::new());
         for (step, deed) in deeds.iter().chain([&Deed::Delete]).enumerate() {
@@ -200,7 +200,7 @@ proptest! {
 }
 
 #[test]
-fn a_write_of_one_byte_stores_one_sector_and_tells_that_byte() {
+fn one_byte_write_stores_one_sector_and_replicates_a_small_delta() {
     let (store, replica) = new(1);
     set(&replica, noise(10 * BLOB, 0));
     replica.committer().commit_pending();
@@ -228,7 +228,7 @@ fn a_patch_without_its_base_is_refused_and_leaves_no_trace() {
 }
 
 #[test]
-fn concurrent_patches_become_siblings_of_which_each_is_whole() {
+fn concurrent_patches_become_siblings_with_complete_values() {
     let ((_, one), (_, other)) = (new(1), new(2));
     other.apply(&set(&one, noise(5_000, 0)), 0, false).unwrap();
     let patch = write(&one, 0, noise(1, 100));
@@ -254,7 +254,7 @@ fn concurrent_patches_become_siblings_of_which_each_is_whole() {
 }
 
 #[test]
-fn a_power_cut_brings_back_no_row_whose_blob_is_gone() {
+fn power_failure_does_not_restore_a_row_whose_blob_was_deleted() {
     let (store, replica) = new(1);
     set(&replica, noise(BLOB, 0));
     replica.committer().commit_pending();
@@ -266,7 +266,7 @@ fn a_power_cut_brings_back_no_row_whose_blob_is_gone() {
 }
 
 #[test]
-fn what_a_crash_leaves_of_values_that_no_row_names_is_reclaimed() {
+fn orphaned_pages_and_blobs_are_reclaimed_after_a_crash() {
     let (store, replica) = new(1);
     write(&replica, 2_000, noise(9, 0));
     run(&replica, |draft| draft.remove(KEY).map(drop));
@@ -289,7 +289,7 @@ fn a_store_that_has_lost_a_blob_does_not_open() {
 }
 
 #[test]
-fn values_that_are_hidden_or_forgotten_give_their_room_back() {
+fn flush_delete_and_region_drop_free_pages_and_blobs() {
     let fill = |replica: &Replica| {
         set(replica, noise(BLOB, 0));
         run(replica, |draft| {
@@ -310,7 +310,7 @@ fn values_that_are_hidden_or_forgotten_give_their_room_back() {
     let (_, cleared) = new(1);
     fill(&cleared);
     let (ticket, ()) = cleared.clear(REGION, false, drop).unwrap().unwrap();
-    // Written over while it is hidden, before any purge has come by.
+    // Overwrite the flushed value before it is purged.
     set(&cleared, noise(1, 0));
     cleared.committer().commit_pending();
     cleared
@@ -337,7 +337,7 @@ fn values_that_are_hidden_or_forgotten_give_their_room_back() {
 }
 
 #[test]
-fn a_value_that_an_earlier_format_kept_whole_is_read_and_becomes_pages() {
+fn large_inline_value_of_an_older_format_is_readable_and_moves_to_a_blob() {
     let (store, value) = (Arc::new(MemoryStore::new()), noise(BLOB, 0));
     let earlier = open_with(&store, 1, usize::MAX);
     set(&earlier, value.clone());

@@ -1,4 +1,4 @@
-//! A region as it is at one moment, for a backup.
+//! Point-in-time copies of regions, for backups.
 //!
 //! A copy is all that a sync could bring over: clock, clear, and every row that others may see. So taking one in is a
 //! sync whose other side is a file ([`AntiEntropy::restore_rows`](crate::replica::AntiEntropy::restore_rows), then [`AntiEntropy::join_copy`](crate::replica::AntiEntropy::join_copy)), and siblings, counters and whatever
@@ -17,19 +17,18 @@ use crate::replica::region_table::Locked;
 use crate::replica::{Snapshot, Tap};
 use crate::storage::Space;
 
-/// A region as it was.
+/// A point-in-time copy of a region.
 pub struct Copied {
-    /// What was known; its Merkle tree is left out.
+    /// The region's clock and range tombstone, without Merkle hashes.
     pub known: Snapshot,
-    /// Its rows, ascending, read when they are asked for. Texts are whole, or open if they are as large as a blob.
+    /// The rows in ascending order, read lazily. Values of blob size are read handles; smaller ones are loaded into memory.
     pub rows: CopiedRows,
 }
 
-/// The rows of a copy.
 pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
 impl RowReader<'_> {
-    /// Whether a row was deleted here: all versions in `said` were seen, and none is left.
+    /// Returns whether a row was deleted here: this replica has seen all versions in `said`, and the row is empty.
     pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
         let seen = self
             .regions
@@ -38,8 +37,8 @@ impl RowReader<'_> {
         Ok(seen && self.cell(region, row)?.versions().is_empty())
     }
 
-    /// Copies a region; none if nothing is known of it. Commits what of it is on its way: blocks. Until the copy is
-    /// dropped the store keeps what it shows.
+    /// Returns a point-in-time copy of a region, or `None` if the region has no history. Blocks to commit pending writes. The
+    /// store retains the copied data until the copy is dropped.
     pub fn copy_region(&self, region: Region) -> Result<Option<Copied>, Fault> {
         let Some(state) = self.lock_stored(region)? else {
             return Ok(None);
@@ -57,7 +56,8 @@ impl RowReader<'_> {
         }))
     }
 
-    /// Two equal copies of a region's rows, with all texts whole. From then on `tap` has the changes that they lack, and no others.
+    /// Returns two identical snapshots of a region's rows, with values fully loaded. Afterwards `tap` records exactly the changes
+    /// made after the snapshots.
     pub fn copy_region_twice(
         &self,
         region: Region,
@@ -67,7 +67,7 @@ impl RowReader<'_> {
             return Ok(None);
         };
         if let Some(tap) = tap {
-            // A tap that has failed says so again when it is read.
+            // Ignore the error: a failed tap reports it again on the next read.
             let _ = tap.take(region);
         }
         Ok(Some([
@@ -76,12 +76,12 @@ impl RowReader<'_> {
         ]))
     }
 
-    /// Locks a region, with all of it in the store; none if nothing is known of it.
+    /// Locks a region and commits its pending writes. Returns `None` if the region has no history.
     pub(in crate::replica) fn lock_stored(
         &self,
         region: Region,
     ) -> Result<Option<Locked<'_>>, Fault> {
-        // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
+        // Commit most pending writes before taking the region's lock, and only the rest under it.
         self.committer.commit_pending();
         self.intake.check_sound()?;
         let Some(state) = self.regions.existing(region) else {

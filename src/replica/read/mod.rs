@@ -1,4 +1,4 @@
-//! Reading rows outside a command: single cells, walks, copies of regions and prefetching.
+//! Reads rows outside a command: single rows, scans, copies of regions and prefetching.
 
 pub(super) mod backup;
 mod prefetch;
@@ -21,7 +21,7 @@ use crate::replica::{IntakeGate, LongWork, Pages, Replica};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
-/// Reads a replica's rows. It has no access to the apply path.
+/// Read-only access to a replica's rows.
 pub struct RowReader<'a> {
     store: &'a dyn Store,
     committer: &'a Committer,
@@ -50,7 +50,7 @@ impl Replica {
 }
 
 impl<'a> RowReader<'a> {
-    /// The rows of a region whose lock the caller holds.
+    /// Returns the rows of a region whose lock the caller holds.
     #[inline]
     pub(super) fn rows(&self, state: &'a RegionState) -> RegionRows<'a> {
         RegionRows::new(
@@ -60,7 +60,7 @@ impl<'a> RowReader<'a> {
         )
     }
 
-    /// What clears hide of a row: that of its region, and for a row of a collection that of its key.
+    /// Returns the dots that range tombstones hide in a row: the region's tombstone and, for a collection element, the key's.
     pub(super) fn hides(&self, state: &RegionState, row: &Bytes) -> Result<Option<Clock>, Fault> {
         let of_key = if !RowKey::is_head(row)
             && let Some(head) = RowKey::head_of(row)
@@ -79,7 +79,7 @@ impl<'a> RowReader<'a> {
         })
     }
 
-    /// The cell of a row as this replica has it.
+    /// Returns the local versions of a row.
     pub fn cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         match self.regions.existing_for(region, &|| KeySet::of_row(row))? {
             Some(state) => {

@@ -1,10 +1,9 @@
 //! Prefetching the rows of a multi-key command, a pipeline or a batch of changes into the processor's cache.
 //!
-//! A cold row costs several dependent memory loads: its place in the row cache, its
-//! value and Merkle leaf. Independent loads overlap, so all these rows are touched
-//! together before they are worked on one by one.
+//! A cold row costs several dependent memory loads: its row cache slot, its value and its Merkle leaf. Independent loads overlap,
+//! so all rows are prefetched together before they are processed one by one.
 //!
-//! Nothing is decided here and nothing kept: rows may change between the look and the command. No lock is waited for.
+//! Prefetching keeps no results and waits for no lock, so rows may change before the command runs.
 //!
 //! Transparent huge pages do not help here: they take the same CPU and 15 % more memory.
 
@@ -50,7 +49,7 @@ impl RowReader<'_> {
         }
     }
 
-    /// Prefetches for a few deltas that are about to be applied: the first row of each.
+    /// Prefetches the first row of each delta that is about to be applied.
     pub fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
         let hashes = rows
@@ -60,7 +59,7 @@ impl RowReader<'_> {
         self.prefetch_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
     }
 
-    /// Prefetches the Merkle hashes that a change of these keys toggles.
+    /// Prefetches the Merkle hashes that a write to these keys updates.
     fn prefetch_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
         let locked = |(db, token)| {
             let partition = self.partitions.of_token(token);

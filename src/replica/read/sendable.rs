@@ -1,4 +1,5 @@
-//! Versions as they leave this replica: no peer can read its pages, so their texts are whole or open.
+//! Prepares versions for sending. Peers cannot read this replica's pages, so paged values are loaded into memory or become read
+//! handles.
 
 use bytes::Bytes;
 
@@ -11,7 +12,7 @@ use crate::replica::LeafRows;
 use crate::replica::region::RegionState;
 
 impl RowReader<'_> {
-    /// Gives the texts of versions of a locked region the form in which they are sent.
+    /// Loads or opens the paged values of versions so that they can be sent. The caller must hold the region's lock.
     pub(in crate::replica) fn make_sendable(
         &self,
         state: &RegionState,
@@ -21,8 +22,8 @@ impl RowReader<'_> {
         texts.try_for_each(|text| self.make_text_sendable(state, text))
     }
 
-    /// Does the same for rows that were read from the store without the lock. Their pages may have changed since, so a row
-    /// that has any is read again: a sync may send any state of a row that is not older than its clock. Blocks.
+    /// Like [`RowReader::make_sendable`], for rows that were read without the lock. A row with pages is read again, because they
+    /// may have changed; a sync may send any state of a row that is not older than the sync's clock. Blocks.
     pub(in crate::replica) fn make_rows_sendable(
         &self,
         region: Region,

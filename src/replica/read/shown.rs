@@ -1,4 +1,4 @@
-//! Stored rows as others may see them: without what clears hide, without key summaries and index rows.
+//! Reads stored rows as peers see them: without key summaries, index rows and versions that range tombstones hide.
 
 use std::ops::ControlFlow;
 
@@ -14,8 +14,8 @@ use crate::replica::cache::row_cache::decode;
 use crate::storage::Space;
 
 impl RowReader<'_> {
-    /// Calls `each` with the visible rows from `from` to before `to`, ascending, until it breaks or `most` rows were read,
-    /// hidden ones among them. Answers which row it did not come to, if there is one. Reads the store only.
+    /// Calls `each` with the visible rows of `[from, to)` in order, until it breaks or `most` rows, including hidden ones, were
+    /// read. Returns the row at which to resume, if any. Reads only committed rows.
     pub(in crate::replica) fn each_row(
         &self,
         region: Region,
@@ -37,7 +37,7 @@ impl RowReader<'_> {
             self.store.visit(Space::Data, &first, to, &mut |row, raw| {
                 if is_index(row) {
                     passed += 1;
-                    // They are the last rows of their key.
+                    // Index rows sort last within their key, so the scan can seek to the next key.
                     from = RowKey::head_of(row)
                         .filter(|_| passed >= MANY_ROWS)
                         .map(|head| RowKey::after_key(&head));
@@ -71,7 +71,7 @@ impl RowReader<'_> {
         Ok(None)
     }
 
-    /// What is hidden where a walk begins in the middle of a key.
+    /// Loads the range tombstones of the key that contains `from`, for a scan that starts in the middle of that key.
     fn hiding_at(&self, from: &[u8], clear: Option<&Clock>) -> Result<Hiding, Fault> {
         let mut hiding = Hiding::default();
         if let Some(head) = RowKey::head_of(from)
@@ -87,12 +87,12 @@ fn is_index(row: &[u8]) -> bool {
     RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
 }
 
-/// What the key whose rows are being walked hides of them.
+/// The prefix of the key being scanned, and the dots that its range tombstones hide.
 #[derive(Debug, Default)]
 pub struct Hiding(Option<(Vec<u8>, Clock)>);
 
 impl Hiding {
-    /// What others may see of a stored row; none if that is nothing. `clear` hides rows of the whole region.
+    /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `clear` is the region's range tombstone.
     pub fn shown(
         &mut self,
         row: &[u8],

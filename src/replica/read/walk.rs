@@ -1,4 +1,4 @@
-//! Walks over the stored head rows of a region, in the order of their tokens.
+//! Scans a region's stored head rows (one per key) in token order.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -17,21 +17,18 @@ use crate::replica::region::span;
 use crate::ring::slot::Token;
 use crate::storage::Space;
 
-/// Rows of one key that are passed over one by one.
+/// After skipping this many rows of one key, a scan seeks to the next key.
 pub(super) const MANY_ROWS: usize = 64;
 
-/// A key that a scan came by.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScannedKey {
-    /// Where it lies.
     pub token: Token,
-    /// Its name.
     pub key: Bytes,
 }
 
 impl RowReader<'_> {
-    /// Visible keys of a region, or those that are `of` a kind, from token `from` on; about `count` of them, but never a part of those that share a
-    /// token. With them the token to go on from, if there may be more.
+    /// Returns about `count` visible keys starting at token `from`, optionally only those of type `of`, and the token at which to
+    /// resume if there may be more. Keys that share a token are always returned together.
     pub fn scan(
         &self,
         region: Region,
@@ -55,7 +52,8 @@ impl RowReader<'_> {
         Ok((keys, next))
     }
 
-    /// The keys whose first deadline lies in a period, as far as the expiry index is in memory. Blocks.
+    /// Returns the keys whose earliest deadline is within `period`. Finds only keys whose expiry index entry is in memory.
+    /// Blocks.
     pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
         let tokens = self
             .regions
@@ -65,7 +63,7 @@ impl RowReader<'_> {
         let Some(tokens) = tokens.filter(|it| !it.is_empty()) else {
             return Ok(keys);
         };
-        // A walk finds only what the store has.
+        // The scan reads only committed rows.
         self.committer.commit_pending();
         for token in tokens {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, _| {
@@ -76,7 +74,7 @@ impl RowReader<'_> {
         Ok(keys)
     }
 
-    /// Shows each key of a region with its head row. Blocks.
+    /// Calls `each` with every key of a region and its head row. Blocks.
     pub fn each_head(
         &self,
         region: Region,
@@ -89,9 +87,9 @@ impl RowReader<'_> {
         })
     }
 
-    /// Row keys that are stored for a region, hidden ones too.
+    /// Returns all stored row keys of a region, including rows that a range tombstone hides.
     pub(in crate::replica) fn stored_rows(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
-        // Rows on their way to the store would be missed. Rare enough (a clear that does not hide all) to wait for.
+        // The scan would miss uncommitted rows. This function is called rarely, so it can wait for the commit.
         self.committer.commit_pending();
         let [first, end] = row_bounds(self.partitions, region);
         let mut rows = Vec::new();
@@ -102,8 +100,8 @@ impl RowReader<'_> {
         Ok(rows)
     }
 
-    /// Calls `each` with the visible head rows of a region, of tokens from `from` to before `to`, until it breaks. Other
-    /// rows are passed over, many of them by a new search.
+    /// Calls `each` with the visible head rows whose tokens are in `[from, to)`, until it breaks. Skips element rows, and seeks
+    /// past large collections.
     pub(in crate::replica) fn walk(
         &self,
         region: Region,
@@ -162,7 +160,7 @@ impl RowReader<'_> {
         failed.map_or(Ok(next), Err)
     }
 
-    /// A head row as it was found.
+    /// Decodes a scanned head row, omitting versions that the range tombstone `clear` hides.
     fn scanned(
         &self,
         region: Region,
@@ -175,7 +173,7 @@ impl RowReader<'_> {
             .map_err(|error| Fault::Store(format!("a row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
         match (clear, cell.summary()) {
-            // Its key summary may be that of before the clear.
+            // The stored key summary may predate the range tombstone.
             (Some(_), Some(_)) => Ok((parts, self.cell(region, &row)?)),
             (clear, _) => Ok((parts, without_hidden(cell, clear))),
         }

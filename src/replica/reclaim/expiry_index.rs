@@ -1,15 +1,13 @@
-//! The expiry index.
+//! The expiry index orders a region's keys by deadline, so that expired keys are found without a scan.
 //!
-//! Orders a region's keys by deadline, so that expired keys are found without a scan.
+//! Each expiring key has an entry of a deadline and a token: 16 bytes, or about 30 with the map's overhead. The index is rebuilt
+//! at startup and maintained by writes. It holds no key names, which would take most of the memory; a token locates the stored
+//! row just as quickly. A stored index would add two rows to every write with a deadline, and would have to be kept consistent
+//! with the rows.
 //!
-//! An entry is a time and a token, 16 bytes and about 30 with what the map takes, only for keys that have an end; made anew
-//! when the region is opened, kept by the apply path. Names are not in it: a token leads to its row in the store as quickly
-//! as a name would, and names would be most of the memory. An index in the store would cost every write with an end two
-//! rows more, and every takeover of it would have to be as right as the rows are.
-//!
-//! Where that takes too much memory, the latest entries are [spilled](ExpiryIndex::spill): of them only the earliest
-//! deadline of each Merkle leaf is kept. When that comes, the leaf's rows are read, which finds what is due and the next
-//! deadline. So keys that end soon stay exact, and the others cost nothing until their time.
+//! If the index takes too much memory, the entries with the latest deadlines are [spilled](ExpiryIndex::spill): only their
+//! earliest deadline per Merkle leaf is kept. When that deadline passes, the leaf's rows are scanned for expired keys and the
+//! next deadline. Keys that expire soon thus keep exact entries, and the others cost nothing until they are due.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,28 +18,29 @@ use crate::model::Visible;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
 
-/// What an entry takes.
+/// The approximate memory usage of one index entry.
 pub const DEADLINE_BYTES: u64 = 32;
 
 /// The deadlines of a region's keys, in order.
 #[derive(Debug, Default)]
 pub struct ExpiryIndex {
-    /// How many keys of a token end at a time: two keys may share both.
+    /// The number of keys with each (deadline, token) pair, since two keys may share both.
     keys: BTreeMap<(u64, Token), u32>,
     sum: ExpirySum,
-    /// Of a reservation: its moves, which only the region's index carries out.
+    /// Set in a reservation's private index, which only collects deadline changes for the region's index to apply later.
     moves: Option<Vec<MovedDeadline>>,
     spilled: Option<Box<Spilled>>,
 }
 
-/// What is known of the deadlines that have no entry.
+/// A summary of the deadlines that were dropped from the index to save memory.
 #[derive(Debug)]
 struct Spilled {
-    /// For each leaf: none of them comes before this. It may be too early, since a key that goes leaves it as it is.
+    /// A lower bound on the dropped deadlines of each Merkle leaf. It may be too early, because deleting a key does not update
+    /// it.
     earliest: [u64; LEAVES],
-    /// No leaf's comes before this.
+    /// A lower bound on the dropped deadlines of all leaves.
     first: u64,
-    /// The leaf that is being read, and the token at which that goes on. Its `earliest` stands for the tokens before.
+    /// The Merkle leaf being scanned, and the token at which to resume. The leaf's `earliest` covers only the tokens before that.
     visit: Option<(usize, u64)>,
 }
 
@@ -52,20 +51,19 @@ impl Spilled {
     }
 }
 
-/// A key's token, and its deadline before and after.
+/// A key's token, and its old and new deadline.
 type MovedDeadline = (Token, Option<u64>, Option<u64>);
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ExpirySum {
-    /// Keys.
     pub keys: u64,
-    /// Their times, in milliseconds since the epoch.
+    /// The sum of the deadlines, in milliseconds since the epoch.
     pub ms: u128,
 }
 
 impl ExpiryIndex {
-    /// An index that only collects moves, for [`ExpiryIndex::rejoin`].
+    /// Returns an index that only collects deadline changes, for [`ExpiryIndex::rejoin`].
     pub fn of_moves() -> ExpiryIndex {
         ExpiryIndex {
             moves: Some(Vec::new()),
@@ -73,7 +71,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Carries out the moves that `part` has collected.
+    /// Applies the deadline changes that `part` has collected.
     pub fn rejoin(&mut self, part: &ExpiryIndex) {
         for &(token, before, after) in part.moves.iter().flatten() {
             self.moved(token, before, after);
@@ -106,7 +104,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// A spilled key may take the entry of another one with its token and deadline. Their leaf is due then, and has both.
+    /// Removes an entry, and returns whether it existed. A spilled key may remove the entry of another key with the same token
+    /// and deadline; that is harmless, because their leaf is scanned at that deadline.
     fn remove(&mut self, end: u64, token: Token) -> bool {
         let Some(keys) = self.keys.get_mut(&(end, token)) else {
             return false;
@@ -118,12 +117,11 @@ impl ExpiryIndex {
         true
     }
 
-    /// How many entries it has.
     pub fn entries(&self) -> usize {
         self.keys.len()
     }
 
-    /// Spills all entries but the earliest `most`.
+    /// Keeps the `most` earliest entries, and reduces the others to one earliest deadline per Merkle leaf.
     pub fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
         while self.keys.len() > most
             && let Some(((end, token), _)) = self.keys.pop_last()
@@ -139,7 +137,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// The leaves in which spilled keys may have ended at `now`: one that was read in part, then the longest due.
+    /// Returns the Merkle leaves that may contain expired keys without an index entry: first any partly scanned leaf, then the
+    /// most overdue.
     pub fn due_leaves(&self, now: u64) -> Vec<usize> {
         let Some(spilled) = &self.spilled else {
             return Vec::new();
@@ -151,7 +150,7 @@ impl ExpiryIndex {
         visited.into_iter().chain(due).collect()
     }
 
-    /// Some rows of a leaf are about to be read; answers the token to begin at, or one before the leaf.
+    /// Starts or resumes scanning a leaf. Returns the token at which to resume, or 0 for the start of the leaf.
     pub fn begin_visit(&mut self, leaf: usize) -> u64 {
         let Some(spilled) = &mut self.spilled else {
             return 0;
@@ -163,7 +162,7 @@ impl ExpiryIndex {
         if begun.0 == leaf { begun.1 } else { 0 }
     }
 
-    /// They were read: none ends before `earliest`, and the leaf goes on at the token `next`, if it does.
+    /// Records the result of scanning part of a leaf: the `earliest` deadline found, and the token at which to resume, if any.
     pub fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
         let Some(spilled) = &mut self.spilled else {
             return;
@@ -178,12 +177,11 @@ impl ExpiryIndex {
         }
     }
 
-    /// The number and sum of all deadlines.
     pub fn sum(&self) -> ExpirySum {
         self.sum
     }
 
-    /// The earliest deadline, or a time before it where entries were spilled.
+    /// Returns the earliest deadline, or a lower bound on it if entries were dropped to save memory.
     pub fn first(&self) -> Option<u64> {
         let exact = self.keys.first_key_value().map(|((end, _), _)| *end);
         let spilled = self
@@ -193,7 +191,7 @@ impl ExpiryIndex {
         spilled.chain(exact).min()
     }
 
-    /// Tokens of the entries in memory whose deadline lies in a period.
+    /// Returns the tokens of the in-memory entries whose deadline is within `period`.
     pub fn within(&self, period: std::ops::Range<u64>) -> Vec<Token> {
         let from = self
             .keys
@@ -202,7 +200,7 @@ impl ExpiryIndex {
         within.map(|((_, token), _)| *token).collect()
     }
 
-    /// Tokens of keys that have ended at `now`: of the `limit` entries that ended first.
+    /// Returns the tokens of up to `limit` entries that have expired at `now`, choosing the earliest deadlines.
     pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
         self.keys
             .keys()
@@ -213,8 +211,7 @@ impl ExpiryIndex {
     }
 }
 
-/// The deadline of a head row's key, or of its first expiring element; `None` if the key is absent
-/// or never expires.
+/// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
 pub fn end_of(row: &Cell) -> Option<u64> {
     end_of_text(row)
         .into_iter()
@@ -225,8 +222,8 @@ pub fn end_of(row: &Cell) -> Option<u64> {
         .min()
 }
 
-/// The deadline of a key's collections. Writes after a deadline are never hidden, so a collection
-/// with such writes stays, together with its hidden rows.
+/// Returns the earliest deadline of a key's collections or their elements. The key's deadline is ignored if elements were written
+/// after it, because those keep the collection alive.
 fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
     let there = || summary.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(row.versions())
@@ -240,7 +237,7 @@ fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
 
 fn end_of_text(row: &Cell) -> Option<u64> {
     let end = of_key(row.versions()).ms()?;
-    // A version that is stamped after its end is never hidden.
+    // A version whose timestamp is after the deadline never expires.
     let ends =
         Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
     ends.then_some(end)

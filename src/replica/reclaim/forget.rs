@@ -1,12 +1,10 @@
-//! A stand-in forgets a region (see rule 4 (handoff)): all of it together, or nothing.
+//! Atomically drops a region from a stand-in after handoff. See rule 4 (handoff).
 //!
-//! Rows, clock and clear go in one submission, and with them goes a note that voids all earlier
-//! notes of the region: the log is replayed on top of records, and would bring the clock back
-//! without the rows. What stays is the region's actor and counter, so that no dot is given twice
-//! and no counter share extended that others know more of; and the hints.
+//! Rows, clock and range tombstone are deleted in one batch. The batch also cancels the region's earlier clock notes, whose
+//! replay would restore the clock without the rows. The hints are kept. So are the region's actor and counter, so that no dot is
+//! issued twice and no counter share is incremented from an outdated total.
 //!
-//! A command that fetches rows from peers then reads them here, so it pins the region until it has
-//! decided.
+//! A command that fetches rows from peers and then reads them locally pins the region until it has been evaluated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,11 +21,11 @@ use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
 use crate::storage::{Change, Space, Ticket};
 
-/// Regions that are not to be forgotten, and for how many commands.
+/// The regions that must not be dropped, each with the number of commands that pin it.
 #[derive(Default)]
 pub(in crate::replica) struct Pins(Mutex<BTreeMap<Region, usize>>);
 
-/// As long as it lives, its region is not forgotten.
+/// A guard that keeps a region from being dropped.
 pub struct Pinned {
     replica: Arc<Replica>,
     region: Region,
@@ -46,7 +44,7 @@ impl Drop for Pinned {
 }
 
 impl Replica {
-    /// Keeps a region from being forgotten. Call it before fetching its rows from peers.
+    /// Keeps a region from being dropped. Call it before fetching its rows from peers.
     pub fn pin(self: &Arc<Self>, region: Region) -> Pinned {
         *self.pins.0.lock().entry(region).or_default() += 1;
         Pinned {
@@ -57,7 +55,7 @@ impl Replica {
 }
 
 impl Reclaimer<'_> {
-    /// Regions of which something is known here though this node does not own them: it has stood in for an owner.
+    /// Returns the regions for which this node holds data without owning them, as a stand-in does.
     pub fn regions_outside(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
         let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
         let outside = self.regions.all().filter(|region| !owns(*region));

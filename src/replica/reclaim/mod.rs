@@ -1,5 +1,4 @@
-//! Reclaiming space: the expiry index, sweeps over expired and hidden rows, forgetting a region, and shedding indexes
-//! from memory.
+//! Reclaims space: finds expired keys, purges deleted rows, drops regions after handoff, and trims in-memory indexes.
 
 pub(super) mod expiry_index;
 pub(super) mod forget;

@@ -1,7 +1,7 @@
-//! Keeping the regions' indexes within bounds, and finding in the store again what they have let go.
+//! Limits the memory of the regions' indexes, and recovers dropped entries from the store.
 //!
-//! All of them are derived from rows, so shedding costs time and loses nothing. It waits for no lock: a busy region
-//! has its turn the next time.
+//! All these indexes are derived from rows, so dropping entries costs time but loses no data. Trimming waits for no lock: a busy
+//! region is skipped until the next run.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,20 +15,20 @@ use crate::model::{Fault, RowKey};
 use crate::replica::region::{leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
-/// The expiry indexes may take this part of the row cache's share, beside it.
+/// The expiry indexes may use `1 / ONE_IN` as much memory as the row cache, in addition to it.
 const ONE_IN: u64 = 8;
-/// Keys that one turn of the reaper reads in a region, in search of spilled deadlines.
+/// The number of keys per region that one expiry pass scans for deadlines that were dropped from the index.
 const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
-/// Keys with range tombstones that a region lists after it has shed them, and that it finds again at a time.
+/// Limits for a region's list of keys with range tombstones: (entries kept under memory pressure, entries reloaded per batch).
 const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
 
 impl Reclaimer<'_> {
-    /// Spills deadlines if all regions together have more than suits a row cache of so many bytes.
+    /// Trims the expiry indexes if together they exceed their memory budget, a fraction of `cache_bytes`.
     pub fn spill_deadlines(&self, cache_bytes: u64) {
         let most = usize::try_from(cache_bytes / ONE_IN / DEADLINE_BYTES).unwrap_or(usize::MAX);
         let entries = |region| Some((region, self.regions.peek(region)?.expiry_index.entries()));
         let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
-        // From the smallest on, each keeps up to an equal part of what those before have left.
+        // Starting with the smallest, each region keeps at most an equal share of the remaining budget.
         regions.sort_by_key(|(_, entries)| *entries);
         let mut left = most;
         for (at, &(region, entries)) in regions.iter().enumerate() {
@@ -43,7 +43,7 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// The tokens of about `limit` keys that have ended, in leaves whose spilled deadlines are due.
+    /// Returns the tokens of about `limit` expired keys, found by scanning the Merkle leaves whose dropped index entries are due.
     pub(super) fn due_among_spilled(
         &self,
         region: Region,
@@ -59,7 +59,7 @@ impl Reclaimer<'_> {
                 break;
             }
             let from = self.regions.lock(region).expiry_index.begin_visit(leaf);
-            // What was spilled until now must be found in the store.
+            // The scan must see every key whose index entry was dropped.
             self.committer.commit_pending();
             let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
             let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
@@ -70,7 +70,7 @@ impl Reclaimer<'_> {
                         return ControlFlow::Break(());
                     }
                     let end = end_of(cell).unwrap_or(u64::MAX);
-                    // Also of a key that is due: reaping it may fail.
+                    // Include expired keys, because deleting them may fail.
                     earliest = earliest.min(end);
                     due.extend((end < now).then_some(token));
                     visited += 1;
@@ -82,14 +82,14 @@ impl Reclaimer<'_> {
         Ok(due)
     }
 
-    /// Lets go of what regions remember about their collections: for when the row cache has nothing left to give.
+    /// Drops most rank counts and tracked range tombstones from memory. Call it when the row cache cannot shrink further.
     pub fn shed(&self) {
         for mut state in self
             .regions
             .all()
             .filter_map(|region| self.regions.peek(region))
         {
-            // The last one may be being counted.
+            // Keep the most recent collection, whose count may be in progress.
             state.ranks.get_mut().keep(1);
             while state.ended.len() > LISTED.0 {
                 state.ended.pop_last();
@@ -98,7 +98,7 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// Lists more keys with range tombstones in one region that has shed some and is done with the others. Blocks.
+    /// Reloads keys with range tombstones for one region whose list was trimmed and has since become empty. Blocks.
     pub fn relist(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.peek(*region);
@@ -119,7 +119,7 @@ impl Reclaimer<'_> {
         });
         let mut state = self.regions.lock(region);
         state.has_unlisted |= walked.is_err() || found.len() >= LISTED.1;
-        // Copies, since a row key may be a piece of a larger block.
+        // Copy the row keys, because a slice could keep a larger buffer alive.
         let found = found.iter().map(|row| Bytes::copy_from_slice(row));
         state.ended.extend(found);
         walked

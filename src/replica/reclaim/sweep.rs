@@ -1,4 +1,4 @@
-//! Walking a region's rows: scans for clients, what has expired, and the rows that a clear has hidden.
+//! Finds expired keys, and purges the rows that range tombstones hide.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -19,18 +19,17 @@ use crate::replica::region::RegionState;
 use crate::replica::{Intake, view_of};
 use crate::storage::{Space, Ticket};
 
-/// A key that has ended.
+/// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expired {
-    /// Its name.
     pub key: Bytes,
-    /// Fields that have ended by themselves; none where the key has as a whole.
+    /// The expired fields; empty if the whole key has expired.
     pub fields: BTreeSet<Bytes>,
 }
 
 impl Reclaimer<'_> {
-    /// Keys of a region that have expired, or of which fields have, about `limit` at most, first those that ended first.
-    /// Costs what is due, however many rows there are, and the leaves of spilled deadlines that are due.
+    /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Reads only those
+    /// keys, and the Merkle leaves whose dropped index entries are due.
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let mut due = self
             .regions
@@ -41,7 +40,7 @@ impl Reclaimer<'_> {
         if due.is_empty() {
             return Ok(Vec::new());
         }
-        // What was counted until now must be found in the store.
+        // The scan must see every key that is in the expiry index.
         self.committer.commit_pending();
         let mut keys = Vec::new();
         let mut doubtful = Vec::new();
@@ -68,7 +67,7 @@ impl Reclaimer<'_> {
             if field_count >= limit.max(PAGE) {
                 break;
             }
-            if self.has_ended_fields(region, &key, now)? {
+            if self.has_expired_fields(region, &key, now)? {
                 let state = self.regions.lock_soon(region)?;
                 self.intake.check_stored(&state)?;
                 let mut rows = self.reader.rows(&state);
@@ -84,8 +83,8 @@ impl Reclaimer<'_> {
         Ok(keys)
     }
 
-    /// Whether fields of a hash have ended. If not, its key summary learns when the next one does.
-    fn has_ended_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
+    /// Returns whether a hash has expired fields. If not, stores the next field deadline in its key summary.
+    fn has_expired_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(false);
         };
@@ -99,7 +98,7 @@ impl Reclaimer<'_> {
             (Some((row, _)), _) => RowKey::element_of(&row)
                 .first_chunk()
                 .map(|raw| u64::from_be_bytes(*raw)),
-            // Hidden rows come first: the reaper looks past them.
+            // The first row is hidden by a range tombstone, so let the caller scan past it.
             (None, Some(_)) => return Ok(true),
             (None, None) => None,
         };
@@ -118,7 +117,8 @@ impl Reclaimer<'_> {
         Ok(false)
     }
 
-    /// Whether rows that a clear hides may still be stored, and after which ticket all of them can be found.
+    /// If rows hidden by the region's range tombstone still need purging, returns the commit ticket after which they are all in
+    /// the store.
     pub fn hidden_until(&self, region: Region) -> Option<Ticket> {
         self.regions
             .existing(region)
@@ -180,12 +180,12 @@ impl Reclaimer<'_> {
         Ok(())
     }
 
-    /// The head rows of keys whose range tombstones still need cleaning up.
+    /// Returns the head rows of keys whose range tombstones still need cleaning up.
     pub fn ended(&self, region: Region) -> Vec<Bytes> {
         let Some(mut state) = self.regions.existing(region) else {
             return Vec::new();
         };
-        // Keys that a clear of the region removed need no more cleanup.
+        // Keys deleted by the region's range tombstone need no further cleanup.
         let left = |head: &Bytes| {
             let cell = self.reader.rows(&state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
@@ -200,8 +200,8 @@ impl Reclaimer<'_> {
         ended.into_iter().collect()
     }
 
-    /// Takes rows of a key that a clearing of it hides out of the store, `from` on, at most `limit` of them; answers where
-    /// to go on, or none when none is left. Neither counts nor digest change.
+    /// Scans up to `limit` rows of a key starting at `from`, and deletes the versions that the key's range tombstones hide.
+    /// Returns the row at which to resume, or `None` when done. Counts and digest do not change.
     pub fn purge_key(
         &self,
         region: Region,
@@ -269,7 +269,7 @@ impl Reclaimer<'_> {
         self.apply_path.store_head(&mut state, head, after)
     }
 
-    /// Of a key without anything hidden in the store: the clocks that ended it, with their dots.
+    /// Returns a key's range tombstones with their dots. The result is empty until the rows that they hide are purged.
     pub fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
         let hidden = cell
@@ -282,14 +282,14 @@ impl Reclaimer<'_> {
             .collect())
     }
 
-    /// Whether a region's clock has all of `clear`.
+    /// Returns whether a region's clock contains every dot of `clear`.
     pub fn covers(&self, region: Region, clear: &Clock) -> bool {
         self.regions
             .existing(region)
             .is_some_and(|state| state.clock.covers(clear))
     }
 
-    /// Stores a row without what `hidden` names.
+    /// Rewrites a row without the versions in `hidden`.
     fn rewrite(
         &self,
         state: &mut RegionState,

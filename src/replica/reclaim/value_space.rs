@@ -1,5 +1,5 @@
-//! The room of large values: that of deleted ones is given back, and those that an earlier format kept in their rows are
-//! moved into pages. The tables read a row whole whenever they pass it, so a large one slows all its neighbours.
+//! Reclaims the space of deleted large values, and moves values that an older format stored inline into pages. The sorted tables
+//! read every row that they pass in full, so a large row slows access to its neighbours.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use crate::base::id::Region;
 use crate::model::{Fault, RowSource};
 use crate::replica::Intake;
 
-/// Rows that had large values in them at the start.
+/// Rows in which the startup scan found large inline values.
 #[derive(Default)]
 pub(in crate::replica) struct Overgrown(Mutex<Vec<(Region, Bytes)>>);
 
@@ -25,13 +25,13 @@ impl Reclaimer<'_> {
         self.pages.has_garbage() || !self.overgrown.0.lock().is_empty()
     }
 
-    /// Takes one turn at it; says whether the next one should follow at once. Blocks.
+    /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
     pub fn reclaim_space(&self) -> Result<bool, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         if self.pages.reclaim()? {
             return Ok(true);
         }
-        // A value needs its room twice for a while.
+        // Moving a value into pages temporarily doubles its disk usage.
         let is_healthy = self.intake.check_healthy().is_ok();
         let Some((region, row)) = is_healthy.then(|| self.overgrown.0.lock().pop()).flatten()
         else {

@@ -1,7 +1,7 @@
 //! Choosing keys to evict: the coldest of a sample.
 //!
-//! Rows lie in the order of their keys' hashes, so a run of them is a random sample that costs one seek. Each region has a cursor that
-//! goes round, and contributes in proportion to its keys.
+//! Rows are sorted by key hash, so consecutive rows form a random sample that costs one seek. Each region has a cursor that wraps
+//! around, and contributes in proportion to its number of keys.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -22,29 +22,27 @@ use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};
 use crate::replica::data_size::DataSize;
 use crate::replica::region::RegionState;
 
-/// Keys that are worth a seek.
+/// The minimum number of keys read per seek.
 const RUN: u64 = 16;
-/// The keys that one sample reads: at least, and at most.
+/// The (minimum, maximum) number of keys read for one sample.
 const SAMPLE: (u64, u64) = (128, 16_384);
-/// Keys that are chosen at once.
+/// The maximum number of keys chosen for eviction at once.
 const MOST_VICTIMS: u64 = 1024;
 
-/// How much a region holds.
 #[derive(Debug, Clone, Copy)]
 pub struct RegionSize {
-    /// Its keys.
     pub keys: u64,
     expiring: u64,
     data: DataSize,
 }
 
 impl RegionSize {
-    /// Its bytes, as `max-data` counts them.
+    /// Returns the region's size as `max-data` counts it.
     pub fn bytes(&self) -> u64 {
         self.data.bytes()
     }
 
-    /// How many of its keys a policy may evict, at most.
+    /// Returns an upper bound on the number of keys that `policy` may evict.
     pub fn eligible(&self, policy: EvictionPolicy) -> u64 {
         if policy.is_volatile {
             self.expiring
@@ -57,28 +55,26 @@ impl RegionSize {
 /// A key to evict.
 #[derive(Debug)]
 pub struct Victim {
-    /// Its database.
     pub db: Db,
-    /// Its name.
     pub key: Bytes,
     /// When it was last written, in milliseconds since the epoch.
     pub written_ms: u64,
     bytes: u64,
-    /// The lowest goes first.
+    /// The eviction priority; the lowest is evicted first.
     rank: (u8, u64),
 }
 
-/// Takes samples.
+/// Samples keys to choose which to evict.
 pub struct VictimPicker {
-    /// The token at which each region's next run begins.
+    /// The token at which each region's next sample begins.
     cursors: BTreeMap<Region, u64>,
-    /// Keys that were read since the last one that could be evicted.
-    read_in_vain: u64,
+    /// The number of keys sampled since an evictable key was last found.
+    keys_read_without_victim: u64,
     rng: Rng,
 }
 
 impl Reclaimer<'_> {
-    /// The size of a region; `None` if it is locked, even after the usual time if the caller `waits`.
+    /// Returns a region's size, or `None` if the region is locked. With `waits`, first waits briefly for the lock.
     pub fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
             let tally = state.tally();
@@ -97,16 +93,16 @@ impl Reclaimer<'_> {
 }
 
 impl VictimPicker {
-    /// A picker that begins at the start of each region.
     pub fn new(seed: u64) -> VictimPicker {
         VictimPicker {
             cursors: BTreeMap::new(),
-            read_in_vain: 0,
+            keys_read_without_victim: 0,
             rng: Rng::new(seed),
         }
     }
 
-    /// Chooses keys of about so many bytes, or a part of them. `None` if the policy allows no key of these regions. Blocks.
+    /// Chooses keys to evict, totalling up to about `bytes`. Returns `None` if the policy allows evicting no key of these
+    /// regions. Blocks.
     pub fn pick(
         &mut self,
         replica: &Replica,
@@ -123,22 +119,24 @@ impl VictimPicker {
         let average = sum(&RegionSize::bytes).checked_div(keys)?.max(1);
         let count = bytes.div_ceil(average).min(MOST_VICTIMS);
         let to_read = ((count * samples).max(SAMPLE.0) * keys / eligible).min(SAMPLE.1);
-        // Runs are read from the store, which must have what was counted.
+        // Samples are read from the store, so it must contain all counted keys.
         replica.committer.commit_pending();
         let mut sample = Vec::new();
         for (region, size) in &regions {
             let share = to_read as f64 * size.keys as f64 / keys as f64;
             let run = (share.ceil() as u64).max(RUN).min(size.keys);
             if self.rng.chance(share / run as f64) {
-                self.read_in_vain += run;
+                self.keys_read_without_victim += run;
                 sample.extend(self.read_run(replica, (*region, size), run, rules, now));
             }
         }
         if sample.is_empty() {
-            // A hash counts as expiring if only its fields are, so the counts alone cannot tell.
-            return (!policy.is_volatile || self.read_in_vain < 4 * keys).then(Vec::new);
+            // A hash with only expiring fields counts as expiring but cannot be evicted, so give up after enough unsuccessful
+            // sampling.
+            return (!policy.is_volatile || self.keys_read_without_victim < 4 * keys)
+                .then(Vec::new);
         }
-        self.read_in_vain = 0;
+        self.keys_read_without_victim = 0;
         sample.sort_unstable_by_key(|victim| victim.rank);
         sample.truncate((sample.len() as u64).div_ceil(samples).min(MOST_VICTIMS) as usize);
         let mut chosen = 0;
@@ -191,7 +189,7 @@ impl VictimPicker {
     }
 }
 
-/// A key's place in the order of eviction; `None` if it must stay. Expired keys come first.
+/// Returns a key's place in the order of eviction; `None` if it must stay. Expired keys come first.
 fn rank(
     replica: &Replica,
     (db, key, head): (Db, &Bytes, &Cell),

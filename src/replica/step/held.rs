@@ -1,4 +1,4 @@
-//! The regions that a step holds, as one source of rows. A region is locked when its first row is asked for.
+//! The regions that a step holds, as one source of rows. A region is locked on first access.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,7 +26,8 @@ use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
 use crate::replica::{Demand, Length};
 use crate::storage::Space;
 
-/// Locks or reservations, never both: a reservation needs its region's lock to end.
+/// The regions that a step holds. It holds either locks or key reservations, never both, because ending a reservation needs its
+/// region's lock.
 pub(super) struct HeldRegions<'a> {
     evaluator: &'a StepEvaluator<'a>,
     demand: Demand<'a>,
@@ -34,11 +35,11 @@ pub(super) struct HeldRegions<'a> {
     entered: Vec<Region>,
     /// Collects the keys that are read.
     used: Option<&'a RefCell<Vec<KeyId>>>,
-    /// How many of those are noted as held by long work.
+    /// The number of `entered` regions that are registered as held by a long-running operation.
     noted: usize,
-    /// The work and the memory of the whole step.
+    /// The rows and memory used by the whole step.
     pub effort: Effort,
-    /// A region that could not be had: the step must start over.
+    /// A region that could not be locked, which forces the step to restart.
     pub contended: Option<Region>,
 }
 
@@ -52,7 +53,7 @@ impl<'a> HeldRegions<'a> {
         effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
         HeldRegions {
             evaluator,
-            // Each region would claim the growth of the whole thread.
+            // Memory is tracked once per step; otherwise each region would count all of the thread's allocations.
             demand: Demand {
                 may_refuse: false,
                 ..demand
@@ -66,7 +67,7 @@ impl<'a> HeldRegions<'a> {
         }
     }
 
-    /// Locks or reserves a region, unless that is done.
+    /// Locks a region or reserves its keys, unless the step already holds it.
     pub fn hold(&mut self, region: Region) -> Result<(), Fault> {
         if self.states.contains_key(&region) {
             return Ok(());
@@ -88,7 +89,7 @@ impl<'a> HeldRegions<'a> {
             .last_key_value()
             .is_none_or(|(last, _)| *last < region);
         if self.states.is_empty() || length == Length::Long {
-            // If a script keeps it busy, the wait before the next start reports that.
+            // Ignore a busy-script error here: the wait before the step restarts reports it.
             return in_order.then(|| evaluator.regions.access(region, self.demand).ok())?;
         }
         let mut state = evaluator.regions.lock_further(region, keys, in_order)?;
@@ -96,7 +97,7 @@ impl<'a> HeldRegions<'a> {
         Some(Access::Locked(state))
     }
 
-    /// Why the step has to start over, apart from a contended region.
+    /// Returns why the step was stopped, other than by lock contention.
     pub fn stopped(&self) -> Option<Stop> {
         let of_regions = || {
             self.states
@@ -106,7 +107,8 @@ impl<'a> HeldRegions<'a> {
         self.effort.stopped().or_else(of_regions)
     }
 
-    /// Whether a draft may have its dots in every region. If not, they are set aside, and it has to be made again.
+    /// Claims the draft's dots in every region. If this returns false, other dots were reserved and the draft must be evaluated
+    /// again.
     pub fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
         let mut has_all = true;
         for (region, state) in &mut self.states {
@@ -117,7 +119,8 @@ impl<'a> HeldRegions<'a> {
         has_all
     }
 
-    /// Counts rows of any region. A step may be long although it is short in each: others then wait for it without a thread.
+    /// Counts rows across all regions. If the step as a whole is long-running, registers its regions as held, so that other
+    /// requests wait asynchronously.
     pub fn spend(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
         self.effort.spend(rows, long_work)?;
@@ -220,7 +223,7 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        // A step in a cluster releases its regions before it commits.
+        // Unsupported in a cluster, where a step releases its regions before it commits.
         if self.used.is_some() {
             return Ok(None);
         }
@@ -237,7 +240,7 @@ impl RowSource for HeldRegions<'_> {
                 RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));
             for (row, _) in page.iter().filter(|(row, _)| RowKey::is_head(row)) {
                 let row = Bytes::copy_from_slice(row);
-                // The store still has the rows that a flush hides.
+                // Skip flushed keys whose rows are not purged yet.
                 if kind_of_head(&*self.head(&row)?, 0).is_some() {
                     keys.extend(RowKey::decode(row).map(|row| row.key));
                 }

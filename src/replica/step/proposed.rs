@@ -1,5 +1,5 @@
-//! Steps that are evaluated now and applied once their owners have accepted them. Evaluating issues dots, and changes no row.
-//! The dots of a step that is aborted stay a gap in every clock. See rule 17 (intents).
+//! Steps that are evaluated first, and applied only after the owners have accepted them. Evaluation issues dots but changes no
+//! row. The dots of an aborted step remain a gap in every clock. See rule 17 (intents).
 
 use std::cell::RefCell;
 
@@ -13,8 +13,8 @@ use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::region::RegionState;
 
 impl StepEvaluator<'_> {
-    /// Runs `change` over a draft of any keys, and adds the keys that it uses to `used`. Unless it changes nothing, returns a
-    /// delta with its last dot for each region that it holds. `change` may be started over.
+    /// Runs `change` over a draft without applying it, and adds the accessed keys to `used`. If anything changed, returns the
+    /// last dot and a delta for each locked region. `change` may be restarted.
     pub fn draft_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -79,14 +79,15 @@ impl StepEvaluator<'_> {
         })
     }
 
-    /// Extends no counter share of a region from now on, because a step of unknown outcome may have. See rule 3 (counters).
+    /// Makes later increments in a region start new counter shares, because a step of unknown outcome may have changed the
+    /// current ones. See rule 3 (counters).
     pub fn close_shares(&self, region: Region) {
         if let Some(mut state) = self.regions.existing_beside(region) {
             (state.forgot, state.noted) = (state.counter, true);
         }
     }
 
-    /// The time and stamp for a new draft.
+    /// Returns the time and hybrid timestamp for a new draft.
     pub fn moment(&self, now: u64) -> Moment {
         self.stamps.tick(now)
     }
@@ -95,7 +96,7 @@ impl StepEvaluator<'_> {
         self.intake.check_takes(Intake::Removals)?;
         let last = state.dot(counter);
         self.identity.cover(last.actor, counter)?;
-        // The record must have the counter at a clean stop, even if the clock never gains these dots.
+        // The next checkpoint must store the counter, even if the step aborts and these dots never enter the clock.
         (state.counter, state.noted) = (counter, true);
         Ok(last)
     }

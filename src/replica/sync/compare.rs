@@ -1,9 +1,8 @@
-//! What two replicas need of each other to find where they differ, and to become equal (see rule 1 (clock join) and
-//! rule 9 (digests)).
+//! The operations with which two replicas find and merge their differences. See rule 1 (clock join) and rule 9 (digests).
 //!
-//! The order is the rule: the peer's clock is read first (a [`Snapshot`]), then trees are compared and rows read, and only
-//! when every differing row of the whole region has been merged is that first clock joined. What a snapshot's clock
-//! says is in the store before the snapshot leaves, so that rows read later are never older than the clock.
+//! The order matters: first the peer's clock is read (a [`Snapshot`]), then trees are compared and rows read. That clock is
+//! joined only after every differing row of the region has been merged. All writes in a snapshot's clock are committed before the
+//! snapshot is sent, so rows read later are never older than the clock.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -25,14 +24,14 @@ use crate::replica::region::leaf_of;
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
 
-/// Rows that are merged with nothing at once, at most.
+/// The maximum number of rows per batch that are deleted because the peer has deleted them.
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
-/// Rows of leaves, ascending.
+/// The rows of some Merkle leaves, in ascending order.
 pub type LeafRows = Vec<(Bytes, Cell)>;
 
 impl AntiEntropy<'_> {
-    /// A region's clock and tree, with the ticket after which the store has all that the clock says.
+    /// Returns a region's clock and Merkle branches, and the commit ticket after which all writes in that clock are stored.
     pub fn snapshot(&self, region: Region) -> Result<(Snapshot, Ticket), Fault> {
         self.intake.check_sound()?;
         let state = self.regions.lock(region);
@@ -45,7 +44,7 @@ impl AntiEntropy<'_> {
         Ok((snapshot, self.committer.last()))
     }
 
-    /// Roots and clock hashes of all regions of a partition of which anything is known: equal ones need no sync.
+    /// Returns the Merkle root and clock hash of each used region of a partition. Replicas with equal values need no sync.
     pub fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
@@ -61,14 +60,14 @@ impl AntiEntropy<'_> {
         regions.filter_map(digest).collect()
     }
 
-    /// Branch hashes of a region's tree as they are now.
+    /// Returns the current branch hashes of a region's Merkle tree.
     pub fn branches(&self, region: Region) -> Vec<u128> {
         self.regions
             .existing(region)
             .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
     }
 
-    /// Leaf hashes under one branch as they are now.
+    /// Returns the current leaf hashes under one Merkle branch.
     pub fn leaves(&self, region: Region, branch: usize) -> Vec<u128> {
         self.regions
             .existing(region)
@@ -76,12 +75,12 @@ impl AntiEntropy<'_> {
             .unwrap_or_default()
     }
 
-    /// Which leaf of its region's tree a row belongs to.
+    /// Returns a row's Merkle leaf.
     pub fn leaf(&self, row: &[u8]) -> Option<u16> {
         RowKey::token_of(row).map(|token| leaf_of(self.partitions, token) as u16)
     }
 
-    /// The incarnation of a region.
+    /// Returns a number that changes when the region is dropped or reopened.
     pub fn incarnation(&self, region: Region) -> u64 {
         self.regions.existing(region).map_or_else(
             || self.identity.incarnation().nonce,
@@ -89,8 +88,8 @@ impl AntiEntropy<'_> {
         )
     }
 
-    /// Merges rows of a peer, given what the peer knew when the sync began. The rows were read in the incarnation of that
-    /// time: those of a later one say nothing about what its clock had.
+    /// Merges a peer's rows, and returns how many changed. `peer` is its clock at the start of the sync. The rows must come from
+    /// the same incarnation of the peer's region as that clock.
     pub fn merge_rows(
         &self,
         region: Region,
@@ -112,10 +111,10 @@ impl AntiEntropy<'_> {
         Ok(changed)
     }
 
-    /// Joins what a peer knew when the sync began: every differing row has been merged since. `mine` is this side's
-    /// incarnation when the sync began and `theirs` the peer's now: if either side has forgotten, lost or reopened the
-    /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `syncs_in_flight`). The pull must have
-    /// [passed its proof](super::pulling::Pulling::note_proven).
+    /// Merges the clock that a peer had at the start of a sync, after every differing row has been merged. `mine` is the local
+    /// incarnation at the start, and `theirs` is the peer's current one. Returns `None` without merging if either side has since
+    /// dropped, lost or reopened the region, or a row must be compared again (see [`SyncsInFlight`]). The pull must have been
+    /// [verified](super::pulling::Pulling::note_proven).
     pub fn join(
         &self,
         region: Region,
@@ -174,7 +173,7 @@ impl AntiEntropy<'_> {
         self.apply_path.write_record(&mut state, region).map(Some)
     }
 
-    /// Answers a peer that names the dots of its cell of a row.
+    /// Compares a row with the dots that a peer holds for it, and returns the differences.
     pub fn answer(&self, region: Region, row: &Bytes, theirs: &[Dot]) -> Result<RowAnswer, Fault> {
         self.intake.check_sound()?;
         let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
@@ -191,7 +190,7 @@ impl AntiEntropy<'_> {
         Ok(answer)
     }
 
-    /// What to send back to a peer that answered about a row, once its answer has been applied.
+    /// Returns the changes that a peer lacks for a row, given its `answer`, which must already be applied.
     pub fn reply(
         &self,
         region: Region,
@@ -238,8 +237,8 @@ impl AntiEntropy<'_> {
         Ok(to)
     }
 
-    /// Reads up to `most` rows, and returns an empty cell for each row that the peer has seen and does not hold. Also returns the row
-    /// at which to continue.
+    /// Reads up to `most` local rows, and returns an empty cell for each that the peer has seen but does not hold, and so has
+    /// deleted. Also returns the row at which to resume.
     pub(super) fn deleted_by(
         &self,
         peer: Known,

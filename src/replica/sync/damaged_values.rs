@@ -15,17 +15,16 @@ use crate::replica::pages::may_be_paged;
 use crate::replica::read::row_bounds;
 use crate::storage::{DamagedPart, Space};
 
-/// Bytes of rows that one step of a search reads.
+/// The number of row bytes read per batch of a search for large values.
 const STEP_BYTES: usize = 256 << 10;
 
-/// One step of a search for large values.
+/// One batch of results from a search for large values.
 #[derive(Default)]
 pub struct LargeRows {
-    /// The rows that have any, each with its parts that are known to be damaged.
+    /// The rows that have large values, each with its known damaged parts.
     pub rows: Vec<(Bytes, Vec<DamagedPart>)>,
-    /// Bytes that were read.
     pub bytes: usize,
-    /// Where the next step begins.
+    /// The row at which the next batch starts.
     pub next: Option<Bytes>,
 }
 
@@ -68,8 +67,7 @@ impl AntiEntropy<'_> {
         large.map(|text| rows.open_text(text)).collect()
     }
 
-    /// Gives the damaged versions of a row the bytes that they have among a peer's `copies`. Returns whether none is left.
-    /// Blocks.
+    /// Replaces the bytes of a row's damaged versions with a peer's `copies`. Returns whether all were repaired. Blocks.
     pub fn repair_values(
         &self,
         region: Region,

@@ -1,11 +1,9 @@
-//! Syncs in flight.
-//!
 //! Tracks the versions that arrive from third nodes while a region is pulled from a peer.
 //!
-//! A pull ends by joining the clock that the peer had when it began (see rule 1 (clock join)).
-//! Every row was compared, so versions that the peer had superseded are gone here too. But a
-//! handoff or a hint may deliver such a version after its row was compared, and after the join it
-//! would stay for good. So that row is noted, and compared again before the join.
+//! A pull ends by joining the clock that the peer had at the start (see rule 1 (clock join)). By then every row was compared, so
+//! versions that the peer had superseded are deleted here too. But a handoff or a hint may deliver such a version after its row
+//! was compared, and after the join it would stay permanently. That row is therefore recorded, and compared again before the
+//! join.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,10 +13,10 @@ use bytes::Bytes;
 use super::region_snapshot::Snapshot;
 use crate::causality::{Clock, Dot};
 
-/// Most rows noted for one pull. Beyond that the pull starts over.
+/// The maximum number of rows recorded for a second comparison. With more, the pull restarts.
 const MOST: usize = 1_000;
 
-/// The pulls of a region that are under way.
+/// The anti-entropy pulls of a region that are in progress.
 #[derive(Debug, Default)]
 pub struct SyncsInFlight(Vec<Pull>);
 
@@ -27,13 +25,13 @@ pub(super) struct Pull {
     pub peer: Arc<Snapshot>,
     /// The region's clock when the pull began.
     pub had: Clock,
-    /// What was replaced, removed or hidden here since.
+    /// The dots of versions superseded or deleted locally since the pull began.
     pub gone: Clock,
-    /// What was removed because this peer was said not to have it.
+    /// The dots of versions that this pull deleted because the peer appeared not to hold them.
     pub dropped: Clock,
-    /// Whether all versions that were due are verified to have arrived.
+    /// Whether all expected versions are verified to have arrived.
     is_proven: bool,
-    /// None once there were too many: which they were is not known any more.
+    /// The rows to compare again; `None` once there were too many to track.
     doubtful: Option<BTreeSet<Bytes>>,
 }
 
@@ -61,27 +59,28 @@ impl SyncsInFlight {
         self.0.retain(|pull| !Arc::ptr_eq(&pull.peer, peer));
     }
 
-    /// Takes the rows noted for the pull from `peer`. `None` if there were too many.
+    /// Takes the rows that the pull from `peer` must compare again. Returns `None` if there were too many.
     pub(super) fn take_doubtful(&mut self, peer: &Arc<Snapshot>) -> Option<BTreeSet<Bytes>> {
         match self.0.iter_mut().find(|pull| Arc::ptr_eq(&pull.peer, peer)) {
             Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
-            // The region was forgotten meanwhile: joining fails.
+            // The region was dropped meanwhile, so the clock join will fail anyway.
             None => Some(BTreeSet::new()),
         }
     }
 
-    /// The pull that began with this snapshot of a peer.
+    /// Returns the pull that began with this snapshot of a peer.
     pub(super) fn of(&self, peer: &Arc<Snapshot>) -> Option<&Pull> {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
-    /// These pulls, of which nothing is noted yet. None begins or ends until [`SyncsInFlight::rejoin`].
+    /// Returns empty records of the same pulls, for a reservation's private state. No pull begins or ends until
+    /// [`SyncsInFlight::rejoin`].
     pub fn split_off(&self) -> SyncsInFlight {
         let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
         SyncsInFlight(self.0.iter().map(blank).collect())
     }
 
-    /// Adds what was noted in `part`.
+    /// Merges the records that a reservation collected in `part`.
     pub fn rejoin(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
             pull.gone.join(&part.gone);
@@ -96,7 +95,7 @@ impl SyncsInFlight {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
     }
 
-    /// Versions are removed since a peer does not have them, which was read when its clock was `by`.
+    /// Records versions that are deleted because the peer whose clock is `by` does not hold them.
     pub fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
         for pull in self
             .0
@@ -107,13 +106,12 @@ impl SyncsInFlight {
         }
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Notes a row that gains new versions. If they come from a pull, `by` is that peer's clock:
-    /// the same object, since pulls are told apart by its address.
+    /// Marks a row that gains versions for another comparison with each peer that had seen them. If a pull delivered them, `by`
+    /// must be that pull's own clock object, because pulls are identified by its address.
     pub fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
@@ -127,8 +125,7 @@ impl SyncsInFlight {
         }
     }
 
-    /// Records that a row has just been compared with the peer whose clock is `by`, which ends any
-    /// doubt about it.
+    /// Records that a row was just compared with the peer whose clock is `by`, and needs no further comparison.
     pub fn note_compared(&mut self, row: &Bytes, by: &Clock) {
         for pull in self
             .0
@@ -139,21 +136,21 @@ impl SyncsInFlight {
         }
     }
 
-    /// Records that the pull from `peer` has passed its proof.
+    /// Records that the pull from `peer` is verified to be complete.
     pub(super) fn note_proven(&mut self, peer: &Arc<Snapshot>) {
         for pull in &mut self.0 {
             pull.is_proven |= Arc::ptr_eq(&pull.peer, peer);
         }
     }
 
-    /// Whether a pull from `peer` is under way, and has passed its proof.
+    /// Returns whether a pull from `peer` is in progress and verified to be complete.
     pub(super) fn is_proven(&self, peer: &Snapshot) -> bool {
         self.0
             .iter()
             .any(|pull| std::ptr::eq(&*pull.peer, peer) && pull.is_proven)
     }
 
-    /// Whether something is noted for the pull from `peer`.
+    /// Returns whether the pull from `peer` must compare any row again.
     pub fn has_doubts(&self, peer: &Snapshot) -> bool {
         let is_sure = |pull: &Pull| pull.doubtful.as_ref().is_some_and(BTreeSet::is_empty);
         self.0
@@ -168,7 +165,7 @@ mod tests {
     use crate::base::id::ActorId;
 
     #[test]
-    fn where_too_many_rows_were_noted_no_comparison_makes_up_for_those_that_were_not() {
+    fn sync_cannot_complete_once_its_list_of_rows_to_recheck_overflows() {
         let dot = Dot::new(ActorId(1), 1);
         let mut clock = Clock::default();
         clock.add(dot);

@@ -19,30 +19,30 @@ use crate::metrics;
 use crate::model::Fault;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
-/// Rows that are read for one answer, and named in it, at most.
+/// The maximum numbers of rows read (`READ`) and listed (`NAMED`) for one response.
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
 const NAMED: usize = if cfg!(test) { 3 } else { 1 << 12 };
 
-/// Rows with the dots that were asked for, and that live there.
+/// Row keys, each with the requested dots that the row still holds.
 pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
 
-/// What a peer holds of versions that were due.
+/// One page of the versions that a peer holds and that a pull should have delivered.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeldVersions {
-    /// Ascending.
+    /// Sorted by row key.
     pub rows: DueRows,
-    /// The row that the page ends before.
+    /// The row at which the next page starts.
     pub next: Option<Bytes>,
-    /// The region's incarnation after all that was read.
+    /// The region's incarnation after the rows were read.
     pub incarnation: u64,
 }
 
-/// Counts the rows that pulls should have brought and did not.
+/// Counts the rows that anti-entropy failed to transfer.
 #[derive(Default)]
 pub(in crate::replica) struct MissedRows(AtomicU64);
 
 impl AntiEntropy<'_> {
-    /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
+    /// Lists the local versions whose dots are in `due`, within the given Merkle leaves and starting at row `from`.
     pub fn held(
         &self,
         region: Region,
@@ -84,18 +84,18 @@ impl AntiEntropy<'_> {
         })
     }
 
-    /// Counts rows that a pull should have brought and had not.
+    /// Counts rows that a pull failed to transfer.
     pub fn note_missed(&self, rows: usize) {
         self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
-    /// The rows that pulls have missed since the node started: 0 unless something is wrong.
+    /// Returns the rows that pulls have missed since the node started: 0 unless something is wrong.
     pub fn missed(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }
 
-    /// The leaves among these, each with its hash at a peer, that are not the same here now.
+    /// Returns the Merkle leaves whose current local hash differs from the given peer hash.
     pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
         let is_same = |(leaf, hash): &(u16, u128)| {
             let branch = usize::from(*leaf) / LEAVES_PER_BRANCH;

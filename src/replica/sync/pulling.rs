@@ -13,7 +13,7 @@ use crate::causality::{Clock, Dot, Version};
 use crate::model::{Fault, RowSource};
 use crate::replica::Replica;
 
-/// A pull that is under way, until it is dropped.
+/// A guard that keeps an anti-entropy pull registered with its region.
 pub struct Pulling {
     replica: Arc<Replica>,
     region: Region,
@@ -36,7 +36,7 @@ impl Replica {
 }
 
 impl Pulling {
-    /// None if the region was forgotten meanwhile.
+    /// Calls `read` with this pull's state. Returns `None` if the region was dropped meanwhile.
     fn with<T>(&self, read: impl FnOnce(&Pull) -> T) -> Option<T> {
         self.replica
             .regions
@@ -52,7 +52,7 @@ impl Pulling {
         state.syncs_in_flight.note_proven(&self.peer);
     }
 
-    /// Whether any row must be compared again.
+    /// Returns whether any row must be compared again.
     pub fn is_doubtful(&self) -> bool {
         self.replica
             .regions
@@ -67,8 +67,8 @@ impl Pulling {
         state.syncs_in_flight.take_doubtful(&self.peer)
     }
 
-    /// Versions that the peer had seen when the pull began, and this replica had not, or has removed since because the peer was
-    /// said not to have them.
+    /// Returns the dots to verify: those that only the peer had seen when the pull began, and those that the pull has deleted
+    /// because the peer appeared not to hold them.
     pub fn due(&self) -> Clock {
         self.with(|pull| {
             let mut due = pull.peer.clock.without(&pull.had);
@@ -78,7 +78,7 @@ impl Pulling {
         .unwrap_or_default()
     }
 
-    /// The peer's rows with a due version that is missing here and not known to be superseded.
+    /// Returns the peer's rows with an expected version that is missing here and not known to be superseded.
     pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
         let mut missing = Vec::new();
         for (row, dots) in held {
@@ -91,7 +91,8 @@ impl Pulling {
         Ok(missing)
     }
 
-    /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
+    /// Restores the peer's versions of a row that this pull missed or wrongly deleted, even if the local clock already contains
+    /// their dots.
     pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
         let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
         let versions = versions

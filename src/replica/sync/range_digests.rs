@@ -1,14 +1,13 @@
-//! Range digests.
+//! Finds the rows in which two replicas differ, by comparing digests of successively smaller key ranges.
 //!
-//! Where the rows of two replicas differ, found by digests of ever shorter key ranges.
+//! A Merkle leaf may hold a collection of millions of rows. The pulling node reads its rows once, splits them into a few key
+//! ranges, and sends the digest of each. The peer reports which ranges differ. Those are split again, until a range is small
+//! enough to send a hash per row. The peer then returns the rows that are not listed, and reports which listed rows it lacks. So
+//! only differing rows are transferred, plus about a kilobyte to find each.
 //!
-//! A leaf of the Merkle tree may hold a collection of millions of rows. The side that pulls reads its rows once, cuts them
-//! into a few key ranges, and names the digest of each; the other side says in which of them it has something else. Those
-//! are cut again, until there are so few rows that they are named one by one: then the other side sends what is not among
-//! them, and says which of them it lacks. So what travels is the rows that differ, and about a kilobyte to find one.
-//!
-//! The side that pulls keeps what is left to compare ([`Comparison`]), the other one nothing. No question makes either read
-//! more than some ten thousand rows, no answer has more rows than a page. Where one side has nothing, nothing is digested.
+//! The pulling node tracks the remaining ranges ([`Comparison`]); the peer keeps no state. A request makes each side read at most
+//! a few tens of thousands of rows, and a response holds at most one page of rows. No digests are computed for a range that is
+//! empty on one side.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,46 +23,40 @@ use crate::model::{Fault, RowKey};
 use crate::replica::region::{row_hash, tokens_of_leaf};
 use crate::replica::{Replica, Snapshot};
 
-/// Most rows of a key range that are listed individually. Small in tests, so that few rows reach
-/// every path.
+/// A key range with up to this many rows is described row by row. Tests use a small value to reach every code path with few rows.
 const FEW: usize = if cfg!(test) { 4 } else { 32 };
-/// Most key ranges that a longer one is cut into.
+/// The maximum number of subranges into which a key range is split.
 const CUTS: usize = if cfg!(test) { 2 } else { 8 };
-/// Rows that are read for one key range, at most: those of a longer one are for further questions. It takes some tens of
-/// milliseconds.
+/// The maximum number of rows read for one key range, which takes tens of milliseconds. Further rows are left to later requests.
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
-/// Most bytes of a request in memory, row keys included. On the wire it is much smaller.
+/// The maximum size of a request in memory, including row keys. On the wire it is much smaller.
 const SAID: usize = 64 << 10;
 
 /// A half-open range of row keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeyRange {
-    /// The first name that belongs to it.
     pub from: Bytes,
-    /// The first one behind it.
     pub to: Bytes,
 }
 
-/// What one side says of its rows in a key range.
+/// A replica's description of its rows in a key range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeContents {
-    /// The hash of each.
+    /// The hash of each row.
     Rows(Vec<u128>),
     /// The number of rows, and the exclusive or of their hashes.
     Digest(u64, u128),
 }
 
-/// A key range, and what the side that asks has there.
+/// A key range, and a description of the requesting node's rows in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    /// The range.
     pub key_range: KeyRange,
-    /// The asking side's rows in it.
     pub said: RangeContents,
 }
 
-/// How many rows are said to be in some key ranges.
-pub fn rows_said(key_ranges: &[Described]) -> usize {
+/// Returns the total number of rows that the range descriptions cover.
+pub fn described_row_count(key_ranges: &[Described]) -> usize {
     let rows = |described: &Described| match &described.said {
         RangeContents::Rows(hashes) => hashes.len(),
         RangeContents::Digest(rows, _) => *rows as usize,
@@ -71,86 +64,82 @@ pub fn rows_said(key_ranges: &[Described]) -> usize {
     key_ranges.iter().map(rows).sum()
 }
 
-/// How far a page came: key ranges before this one were compared as a whole, those behind it not at all.
+/// The position at which a partial response ends. Earlier key ranges were fully compared, and later ones not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageEnd {
-    /// The key range that it ends in, by its place among those asked about.
+    /// The index in the request of the key range in which the response ends.
     pub key_range: u32,
-    /// The row that it ends before.
+    /// The first row that was not compared.
     pub row: Bytes,
 }
 
-/// What a peer finds when it compares key ranges with its own rows.
+/// The differences that a peer found between the requested key ranges and its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangeFindings {
-    /// Its rows that are not among those named one by one.
+    /// The peer's rows whose hashes the request did not list.
     pub rows: LeafRows,
-    /// Which of those it does not have, by their place among all that were named. They tell of rows on this page only.
+    /// The indexes, among all row hashes in the request, of those that the peer lacks. Valid only for rows before `reached`.
     pub lacking: Vec<u32>,
-    /// Digested key ranges in which it has something else, by their place among those asked about.
+    /// The key ranges whose digest differs at the peer, by their index in the request.
     pub differing: Vec<u32>,
-    /// Digested key ranges in which the peer has no rows, by their index in the request.
+    /// The key ranges sent as digests in which the peer has no rows, by their index in the request.
     pub empty: Vec<u32>,
     /// Where the page ended, if it is incomplete. The findings say nothing about later rows.
     pub reached: Option<PageEnd>,
-    /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
-    /// those that are missing.
+    /// The region's incarnation after the rows were read. If it has changed since the sync began, these findings are invalid.
     pub incarnation: u64,
 }
 
 impl RangeFindings {
-    /// How many rows, and about how many bytes they take.
+    /// Returns the number of rows and their approximate size in bytes.
     pub fn weight(&self) -> (usize, usize) {
         weigh(&self.rows)
     }
 }
 
-/// What to do next in a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     /// To ask the peer about these key ranges, ascending, and to let [`Comparison::receive`] the answer.
     Ask(Vec<Described>),
-    /// Merge these rows with empty cells: the peer has seen versions of them, and holds none.
+    /// Merge these empty rows, which deletes the local versions that the peer has seen and deleted.
     Merge(LeafRows),
-    /// Nothing: all is compared.
+    /// The comparison is complete.
     Done,
 }
 
-/// What the side that pulls has still to compare.
+/// The key ranges that the pulling node has yet to compare.
 ///
-/// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers
-/// were: the protocol promises that to the peer.
+/// The ranges form one stack with the lowest on top, so each request lists them in ascending order, as the protocol requires.
 #[derive(Debug, Clone, Default)]
 pub struct Comparison {
-    /// What is left.
     left: Vec<Left>,
-    /// What the peer was asked and has not answered yet.
+    /// The key ranges of the outstanding request.
     asked: Vec<Piece>,
 }
 
 /// A key range that is still to be compared.
 #[derive(Debug, Clone)]
 enum Left {
-    /// It has to be read here.
+    /// The local rows of this range are not read yet.
     Unread(KeyRange),
-    /// It was read, and asked about; a page did not come to it.
+    /// The range must be sent again, because the peer's response ended before covering it.
     Unsaid(Piece),
-    /// The peer has nothing there.
+    /// The peer has no rows in this range.
     Gone(KeyRange),
 }
 
-/// A key range as it was read here.
+/// A key range with the count and digest of its local rows.
 #[derive(Debug, Clone)]
 struct Piece {
     key_range: KeyRange,
     rows: u64,
     digest: u128,
-    /// All of its rows with their hashes, if they are few.
+    /// Every row key with its hash, if the range has few rows.
     named: Option<Vec<(Bytes, u128)>>,
 }
 
 impl Piece {
-    /// Takes in the one that follows it, if both name their rows.
+    /// Appends the adjacent range `next` if both list their rows individually. Returns whether it did.
     fn join(&mut self, next: &mut Piece) -> bool {
         match (&mut self.named, &mut next.named) {
             (Some(mine), Some(more)) if self.key_range.to == next.key_range.from => {
@@ -162,7 +151,7 @@ impl Piece {
         }
     }
 
-    /// Forgets what lies before `row`; says whether there is something left.
+    /// Trims the range to start at `row`. Returns whether it is still non-empty.
     fn go_on_at(&mut self, row: &Bytes) -> bool {
         if self.key_range.from < *row {
             self.key_range.from = row.clone();
@@ -173,14 +162,14 @@ impl Piece {
         self.key_range.from < self.key_range.to
     }
 
-    /// How many rows were read for it; a look counts as one.
+    /// Returns the number of rows read for this range; an empty range counts as one.
     fn read(&self) -> usize {
         self.named
             .as_ref()
             .map_or(self.rows as usize, |named| named.len().max(1))
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate memory usage in bytes.
     fn weight(&self) -> usize {
         let names = self
             .named
@@ -213,7 +202,7 @@ impl Comparison {
         }
     }
 
-    /// Reads here what is to be compared next. What is in memory only must be stored before the first time.
+    /// Reads local rows and returns the next action. Pending writes must be committed before the first call.
     pub fn next(
         &mut self,
         replica: &Replica,
@@ -235,7 +224,7 @@ impl Comparison {
                 Some(Left::Unsaid(piece)) => vec![piece],
                 Some(Left::Unread(key_range)) => {
                     let (pieces, rest) = replica.anti_entropy().cut(region, key_range)?;
-                    // Much was read then, hidden rows among it.
+                    // A remainder means that the full row limit was read, including hidden rows.
                     read += if rest.is_some() { READ } else { 0 };
                     self.left.extend(rest.map(Left::Unread));
                     pieces
@@ -256,7 +245,7 @@ impl Comparison {
         Ok(Next::Ask(self.asked.iter().map(Piece::described).collect()))
     }
 
-    /// Where the peer has nothing: those rows of which it has seen something.
+    /// For a range that is empty at the peer, returns the local rows that the peer has seen, and so has deleted.
     fn gone(
         &mut self,
         replica: &Replica,
@@ -326,16 +315,16 @@ impl Comparison {
     }
 }
 
-/// Where an answer ended.
+/// The validated position at which a partial response ended.
 struct End {
-    /// The piece that it came to.
+    /// The index of the last requested range that the response reached.
     at: usize,
-    /// The row there that it ended before.
+    /// The first row of that range that was not compared.
     row: Bytes,
 }
 
 impl End {
-    /// None if that is no place in what was asked, or nothing was compared.
+    /// Returns `None` if the position is outside the requested ranges, or the response made no progress.
     fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
         let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
@@ -343,14 +332,13 @@ impl End {
         (gets_on && *from <= row && row < *to).then_some(End { at, row })
     }
 
-    /// Whether a row of a piece was compared.
+    /// Returns whether `row`, in the requested range with index `at`, was compared.
     fn is_behind(&self, at: usize, row: &Bytes) -> bool {
         at < self.at || (at == self.at && *row < self.row)
     }
 }
 
 impl AntiEntropy<'_> {
-    /// The rows of a leaf.
     pub fn key_range_of_leaf(&self, region: Region, leaf: u16) -> KeyRange {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
         KeyRange {
@@ -359,7 +347,7 @@ impl AntiEntropy<'_> {
         }
     }
 
-    /// Reads a key range and cuts it; what was too long for that is left over.
+    /// Reads a key range and splits it into subranges with digests. Also returns the unread remainder of a very long range.
     fn cut(
         &self,
         region: Region,
@@ -383,7 +371,7 @@ impl AntiEntropy<'_> {
         ))
     }
 
-    /// Compares key ranges with what is here, until rows are gathered that cost about `limit`.
+    /// Compares a peer's range descriptions with the local rows, until the response holds about `limit` bytes.
     pub fn compare(
         &self,
         region: Region,
@@ -430,12 +418,13 @@ impl AntiEntropy<'_> {
             }
         }
         self.reader.make_rows_sendable(region, &mut found.rows)?;
-        // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
+        // Read the incarnation last: this waits for, and so detects, a concurrent drop of the region.
         found.incarnation = self.incarnation(region);
         Ok(found)
     }
 
-    /// How many rows there are, and their digest; none if they are more than `most`, or too much is hidden among them.
+    /// Returns the number and digest of the rows in a range, or `None` if there are more than `most` or too many hidden rows to
+    /// scan.
     fn digest_of(
         &self,
         region: Region,
@@ -455,14 +444,14 @@ impl AntiEntropy<'_> {
     }
 }
 
-/// Cuts rows into a few pieces of the same length while they are read, however many there will be.
+/// Splits a stream of rows of unknown length into a few equally long ranges, in one pass.
 #[derive(Default)]
 struct Cutter {
-    /// Where each piece begins, how many rows it has, and their digest.
+    /// Each range's lower bound, row count and digest.
     pieces: Vec<(Bytes, u64, u128)>,
-    /// How often pieces were joined in pairs, so that they became twice as long.
+    /// How many times the range length was doubled by merging pairs.
     doubled: u32,
-    /// All rows, as long as they are few.
+    /// The first few row keys with their hashes, used if the range has no more.
     named: Vec<(Bytes, u128)>,
     last: Vec<u8>,
 }
@@ -491,7 +480,7 @@ impl Cutter {
         self.last.extend_from_slice(row);
     }
 
-    /// What was read from `from` to before `to`.
+    /// Returns the subranges, which together cover `[from, to)`.
     fn finish(self, from: Bytes, to: Bytes) -> Vec<Piece> {
         if self.named.len() <= FEW {
             return vec![Piece {
@@ -534,7 +523,7 @@ fn joined(pair: &[(Bytes, u64, u128)]) -> (Bytes, u64, u128) {
         })
 }
 
-/// The shortest name behind `last` that is not behind `row`.
+/// Returns a shortest key that is greater than `last` and at most `row`.
 fn between(last: &[u8], row: &[u8]) -> Bytes {
     let same = last
         .iter()

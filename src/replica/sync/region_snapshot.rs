@@ -2,21 +2,20 @@
 
 use crate::causality::{Clock, Known};
 
-/// What a replica knows of a region at one moment.
+/// A region's clock, range tombstone and Merkle branches at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
     /// Changes when the region is dropped or rolled back.
     pub incarnation: u64,
-    /// Its clock.
     pub clock: Clock,
-    /// What its clear hides, if one is kept.
+    /// The region's range tombstone, if any.
     pub clear: Option<Clock>,
-    /// Branches of its Merkle tree.
+    /// The branch hashes of the Merkle tree.
     pub branches: Vec<u128>,
 }
 
 impl Snapshot {
-    /// What the replica knew.
+    /// Returns the dots that the replica had seen: its clock and range tombstone.
     pub fn known(&self) -> Known<'_> {
         Known {
             clock: &self.clock,

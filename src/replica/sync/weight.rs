@@ -1,18 +1,18 @@
-//! What the rows of a sync weigh, for the size of its pages and for the throttle.
+//! Estimates the size of synced rows, to limit responses and to throttle anti-entropy.
 
 use super::compare::LeafRows;
 use crate::causality::{Cell, Text};
 
-/// What a row costs beside its bytes: it is looked up, merged and written, however small it is.
+/// The fixed cost of looking up, merging and writing a row, expressed in bytes.
 pub const ROW_COST: usize = 256;
 
-/// What a row costs on a page, in bytes.
+/// Returns the bytes that a row counts towards a response's size limit.
 pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
     let large = cell.texts().filter(|text| text.large().is_some());
     ROW_COST + row.len() + weight(cell) + large.map(Text::len).sum::<usize>()
 }
 
-/// How many rows, and about how many bytes they take.
+/// Returns the number of rows and their approximate size in bytes.
 pub fn weigh(rows: &LeafRows) -> (usize, usize) {
     (
         rows.len(),
@@ -22,7 +22,7 @@ pub fn weigh(rows: &LeafRows) -> (usize, usize) {
     )
 }
 
-/// About how many bytes a cell takes.
+/// Returns a cell's approximate size in bytes.
 fn weight(cell: &Cell) -> usize {
     cell.versions()
         .iter()

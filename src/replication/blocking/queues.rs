@@ -1,9 +1,7 @@
-//! Queues of clients that wait for keys, at the node that coordinates these keys. The client that
-//! came first has its turn first: it is told, looks, and then goes or waits for its next turn, at
-//! its old place.
+//! FIFO queues of blocked clients, kept at the coordinator of their keys. When a key changes, the first client is woken and
+//! retries its command (a **turn**). It then leaves the queue, or waits again at the same position.
 //!
-//! Data and locks only. When turns are given, and what a client does with its turn, is in
-//! [`waiting`](super::waiting).
+//! This module has only the data structures. [`waiting`](super::waiting) wakes the clients and retries their commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,20 +16,20 @@ use crate::base::id::{Db, NodeId};
 use crate::base::kind::Kind;
 use crate::peer::Awaited;
 
-/// A waiting client: a node, and the number that it gave the client's waiting.
+/// Identifies a blocked client by its node and an id that this node assigned.
 pub type WaiterId = (NodeId, u64);
 
 /// The awaited key, and the type that it must hold; `None` if any change wakes the client.
 pub type Wanted = (Db, Bytes, Option<Kind>);
 
-/// The key index of a turn that applies to all of a client's keys.
+/// The key index that makes a woken client retry all its keys.
 pub const ALL: u64 = u64::MAX;
 
-/// All queues of a node.
+/// A node's queues of blocked clients.
 #[derive(Default)]
 pub struct Queues {
     state: Mutex<State>,
-    /// Nearly always nobody waits, and then a write pays one load.
+    /// Whether any client is blocked. Usually none is, and a write then costs only one atomic load here.
     any: AtomicBool,
     /// Notified when keys may have changed coordinator.
     pub(in crate::replication) moved: Notify,
@@ -41,23 +39,23 @@ pub struct Queues {
 struct State {
     queues: BTreeMap<Wanted, Queue>,
     waiters: BTreeMap<WaiterId, Arc<Waiter>>,
-    /// Numbers of places, in the order in which they were taken.
+    /// The last queue position that was assigned.
     last: u64,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// By number of their places.
+    /// Keyed by queue position.
     waiters: BTreeMap<u64, Arc<Waiter>>,
-    /// Held by the task that gives turns.
+    /// Held by the task that wakes this queue's clients.
     serving: Arc<tokio::sync::Mutex<()>>,
-    /// Whether the key has changed since turns were last given.
+    /// Whether the key has changed since clients were last woken.
     stirred: bool,
-    /// What the key was like when turns were given last; none if that never was.
+    /// The key's fingerprint when clients were last woken, if ever.
     seen: Option<Bytes>,
 }
 
-/// A client that waits at a place of its own in the queues of its keys.
+/// A blocked client and its position in the queues of its keys.
 pub struct Waiter {
     who: WaiterId,
     place: u64,
@@ -66,22 +64,22 @@ pub struct Waiter {
     kind: Option<Kind>,
     question: Option<u128>,
     turn: Mutex<Turn>,
-    /// Notified when the client has used its turn.
+    /// Notified when the woken client has retried its command.
     back: Notify,
 }
 
 enum Turn {
-    /// The client waits for its turn.
+    /// The client waits to be woken.
     Awaited(oneshot::Sender<u64>),
-    /// The client has its turn, and is retrying its command.
+    /// The client was woken, and is retrying its command.
     Taken,
-    /// The client has a turn, and is owed another for the key with this index.
+    /// The client is retrying, and must retry again for the key with this index.
     Owed(u64),
 }
 
 impl Queues {
-    /// Queues a client for its keys, or lets it wait again at its old place. The receiver yields
-    /// the index of the key whose turn has come, or closes if the place is lost.
+    /// Queues a client for its keys, keeping its position if it has one. The receiver yields the index of the key to retry, or
+    /// closes if the client is removed from the queue.
     pub fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -98,7 +96,7 @@ impl Queues {
             ..
         } = awaited;
         state.last += 1;
-        // A client that lost its place may have missed a turn, so it retries at once.
+        // A client that lost its queue position may have missed a wake-up, so it retries immediately.
         let turn = if again {
             wake(sender, ALL)
         } else {
@@ -141,29 +139,29 @@ impl Queues {
             }
         }
         self.any.store(!state.waiters.is_empty(), Ordering::SeqCst);
-        // Several may wait for it, each in the queue of another key; or one that is only about to.
+        // Wake the tasks that wait for this client (one per key), and leave a permit for a task that is about to wait.
         waiter.back.notify_waiters();
         waiter.back.notify_one();
     }
 
-    /// Empties all queues and tells every waiting client that its place is lost.
+    /// Empties all queues, which notifies every blocked client that it must queue again.
     pub fn close(&self) {
         *self.state.lock() = State::default();
         self.any.store(false, Ordering::SeqCst);
         self.moved.notify_waiters();
     }
 
-    /// Others may coordinate some keys from now on.
+    /// Notifies blocked clients that keys may have changed coordinator.
     pub fn note_move(&self) {
         self.moved.notify_waiters();
     }
 
-    /// Whether any client waits for anything.
+    /// Returns whether any client is blocked.
     pub fn any(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// What is waited for of a key.
+    /// Returns the ids of a key's queues, one per awaited type.
     pub fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
         let state = self.state.lock();
         let first = (db, key.clone(), None);
@@ -174,7 +172,7 @@ impl Queues {
         queues.map(|(wanted, _)| wanted.clone()).collect()
     }
 
-    /// All that is waited for, with what each key was like when turns were given last.
+    /// Returns the ids of all queues, each with its key's fingerprint at the last wake-up.
     pub fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
         self.state
             .lock()
@@ -184,8 +182,7 @@ impl Queues {
             .collect()
     }
 
-    /// How many keys have blocked clients, and how many of those have a client that also wakes on
-    /// deletion.
+    /// Returns how many keys have blocked clients, and how many of those have a client that also wakes on deletion.
     pub fn key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
@@ -198,12 +195,11 @@ impl Queues {
         (keys.len() as u64, going as u64)
     }
 
-    /// The ids of all waiting clients.
     pub fn waiters(&self) -> Vec<WaiterId> {
         self.state.lock().waiters.keys().copied().collect()
     }
 
-    /// Marks a key as changed. Returns the lock to hold while giving turns for it.
+    /// Marks a key as changed. Returns the lock to hold while waking its clients.
     pub(super) fn stir(&self, wanted: &Wanted) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let mut state = self.state.lock();
         let queue = state.queues.get_mut(wanted)?;
@@ -211,7 +207,7 @@ impl Queues {
         Some(queue.serving.clone())
     }
 
-    /// Whether the key, which is now as `seen` says, has changed since turns were last given for it.
+    /// Returns and clears the key's changed flag, and records `seen` as its current fingerprint.
     pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
         let mut state = self.state.lock();
         state.queues.get_mut(wanted).is_some_and(|queue| {
@@ -220,7 +216,7 @@ impl Queues {
         })
     }
 
-    /// Whether the key has changed since turns were last given; leaves the mark set.
+    /// Returns the key's changed flag without clearing it.
     pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
         self.state
             .lock()
@@ -229,7 +225,8 @@ impl Queues {
             .is_some_and(|queue| queue.stirred)
     }
 
-    /// The next in a queue behind a place, except those whose question was `in_vain`.
+    /// Returns the next client after position `behind`. Skips clients whose request hash is in `in_vain`, because the same
+    /// request just found nothing.
     pub(in crate::replication) fn next(
         &self,
         wanted: &Wanted,
@@ -252,17 +249,16 @@ impl Queues {
 }
 
 impl Waiter {
-    /// Its place: later ones have greater numbers.
+    /// Returns the queue position; later clients have greater numbers.
     pub(super) fn place(&self) -> u64 {
         self.place
     }
 
-    /// The id of the waiting client.
     pub(super) fn who(&self) -> WaiterId {
         self.who
     }
 
-    /// Gives it its turn for one of its keys.
+    /// Wakes the client to retry its command on `key`.
     pub(in crate::replication) fn call(&self, key: &Bytes) {
         let at = self.keys.iter().position(|known| known == key).unwrap_or(0) as u64;
         let mut turn = self.turn.lock();
@@ -273,13 +269,13 @@ impl Waiter {
         };
     }
 
-    /// Its question, if it has used every turn that it was given and found nothing.
+    /// Returns the hash of the client's request, if the client has retried, found nothing and is blocked again.
     pub(super) fn asked_in_vain(&self) -> Option<u128> {
         self.question
             .filter(|_| matches!(*self.turn.lock(), Turn::Awaited(_)))
     }
 
-    /// Resolves when it has used its turn.
+    /// Waits until the woken client has retried its command.
     pub(super) async fn back(&self) {
         self.back.notified().await;
     }
@@ -295,7 +291,7 @@ impl Waiter {
 }
 
 fn wake(sender: oneshot::Sender<u64>, key: u64) -> Turn {
-    // A client that no longer listens is removed when its turn times out.
+    // A client that has dropped its receiver is removed when the wait for its retry times out.
     let _ = sender.send(key);
     Turn::Taken
 }
@@ -326,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn who_came_first_is_first_in_every_queue() {
+    fn blocked_clients_are_queued_in_arrival_order() {
         let queues = Queues::default();
         let mut first = queues.enter((NODE, 7), awaited(&["a", "b"], false));
         let _second = queues.enter((NODE, 3), awaited(&["b"], false));
@@ -360,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_that_comes_while_one_looks_is_not_lost() {
+    fn a_wake_up_during_a_retry_is_not_lost() {
         let queues = Queues::default();
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
         let waiter = queues.next(&wanted("a"), 0, &BTreeSet::new()).unwrap();
@@ -382,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_lost_its_place_looks_at_once() {
+    fn a_client_that_lost_its_queue_position_retries_immediately() {
         let queues = Queues::default();
         assert_eq!(
             queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),

@@ -1,27 +1,24 @@
-//! Commands that wait until a key has something for them (BLPOP, XREAD BLOCK), wherever in the cluster it comes.
+//! Blocking commands (`BLPOP`, `XREAD BLOCK`), which wait until any node writes data to one of their keys.
 //!
 //! ```text
-//! a client's node                        the node that coordinates the key
-//! looks, finds nothing ── Await ───────▶ a place in the key's queue
-//! looks again                            a write changes the key: before it is answered
-//! looks as any client does ◀─ its turn ─ the first in the queue has its turn, then the next
-//! has something ── Leave ──────────────▶ its place is free
-//! nothing ── Await ────────────────────▶ it waits on at its place
+//! the client's node                     the key's coordinator
+//! finds no data ─── Await ────────────▶ queues the client
+//! tries once more                       a write changes the key; before replying to it,
+//! retries the command ◀─── wake-up ──── wakes the queued clients one by one
+//!   data ─── Leave ───────────────────▶ removes the client
+//!   no data ─── Await ────────────────▶ keeps the client's position
 //! ```
 //!
 //! **Waiting consumes nothing.** Data is taken only by an ordinary command, with its usual
 //! guarantees. So nothing is popped for a client that has left or is unreachable, and a dying
 //! coordinator cannot lose an element silently.
 //!
-//! A lost turn heals: a client whose coordinator dies or changes takes a place at the new one and
-//! looks; a client that does not come back from its turn loses its place, and looks at once when it
-//! asks for it; and twice a second each coordinator compares keys that are awaited with what they
-//! were when turns were last given. A client that waits costs a place in memory, no thread and no
-//! messages.
+//! Lost wake-ups are repaired. If the coordinator fails or changes, the client queues at the new one and retries. A woken client
+//! that does not respond in time loses its position, and retries when it queues again. Twice a second, each coordinator also
+//! checks whether awaited keys have changed since the last wake-up. A blocked client needs no thread and no messages.
 //!
-//! Popping at the coordinator would save a message, and lose the element if either node died meanwhile. A write to an
-//! awaited key is answered after the waiting clients' turns (250 ms at most), so the writer then sees the list as it
-//! would in Redis.
+//! Popping at the coordinator would save a message, but lose the element if either node failed meanwhile. The reply to a write
+//! waits until the blocked clients have retried (250 ms at most), so the writer then sees the list as it would in Redis.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -50,7 +47,7 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 
-/// Gives waiting clients their places in the queues, and their turns.
+/// Queues blocked clients and wakes them.
 pub struct Waiters {
     core: Arc<CoordinatorCore>,
     /// Shared with waiting clients, which must not keep the replica open.
@@ -65,8 +62,7 @@ impl Waiters {
         })
     }
 
-    /// Starts a write, then serves the clients that wait for what it touches, before it is
-    /// answered.
+    /// Starts a write, and serves the clients blocked on its keys before the write replies.
     pub(in crate::replication) fn serving(
         self: &Arc<Self>,
         region: Region,
@@ -75,11 +71,11 @@ impl Waiters {
     ) -> Started {
         let db = task.db;
         let waits = task.spec.waits.is_some();
-        // Nobody knows which keys a script will feed.
+        // The keys that a script writes are not known in advance.
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
         let started = start(task);
-        // Checked after the write: a client that takes its place later looks at the key itself.
+        // Checked after the write, because a client that is queued later reads the key itself.
         if !self.queues.any() {
             return started;
         }
@@ -99,7 +95,7 @@ impl Waiters {
         self.serve_before_reply(wanted, waits, started)
     }
 
-    /// Serves the clients that wait for the keys of these head rows, which a step has changed, before it is answered.
+    /// Serves the clients blocked on the keys that a step has changed (`heads`), before the step replies.
     pub(in crate::replication) fn serving_changed(
         self: &Arc<Self>,
         task: &Task,
@@ -113,7 +109,7 @@ impl Waiters {
         self.serve_before_reply(wanted, task.spec.waits.is_some(), started)
     }
 
-    /// Those of the head rows that a task has changed to which it may have added data for blocked clients.
+    /// Filters the changed head rows down to those that may have new data for blocked clients.
     pub(in crate::replication) fn fed_heads(
         &self,
         task: &Task,
@@ -126,7 +122,7 @@ impl Waiters {
         heads
     }
 
-    /// Serves the clients that wait for the keys of these head rows. The command that has fed them may be `blocking` itself.
+    /// Serves the clients blocked on the keys of these head rows. `blocking` says whether a blocking command wrote them.
     pub(in crate::replication) async fn serve_heads(
         self: &Arc<Self>,
         heads: Vec<Bytes>,
@@ -138,7 +134,7 @@ impl Waiters {
         }
     }
 
-    /// Whether a client waits for a key of a task.
+    /// Returns whether a client waits for a key of a task.
     pub(in crate::replication) fn is_awaited(&self, task: &Task) -> bool {
         self.queues.any()
             && task
@@ -155,7 +151,8 @@ impl Waiters {
             .collect()
     }
 
-    /// A command that `waits` may be having its turn, and must not wait for the queue that gave it.
+    /// Delays the reply until the blocked clients are served. A blocking command (`waits`) may itself be a woken client's retry,
+    /// so it must not wait for the queue's lock.
     fn serve_before_reply(
         self: &Arc<Self>,
         wanted: Vec<Wanted>,
@@ -183,8 +180,7 @@ impl Waiters {
         })
     }
 
-    /// The keys to which a write may add data for blocked clients: all but those that it waits for
-    /// itself.
+    /// Returns the keys to which a write may add data for blocked clients: all but those that it waits for itself.
     fn fed_by(&self, task: &Task) -> Vec<Bytes> {
         let call = task.call();
         let awaited = task
@@ -201,9 +197,8 @@ impl Waiters {
         fed.filter_map(|at| task.args.get(at).cloned()).collect()
     }
 
-    /// Gives turns for keys that have changed. Resolves when all clients that could have something
-    /// had theirs, or after a while; the rest goes on by itself. Unless `patient`, it leaves a
-    /// queue that is being served to the task that serves it.
+    /// Wakes the clients of changed keys in a background task. Resolves when they have retried, or after `BLOCKED_TURN`. Unless
+    /// `patient`, does not wait for a queue that another task is serving.
     fn serve(
         self: &Arc<Self>,
         wanted: Vec<Wanted>,
@@ -237,14 +232,14 @@ impl Waiters {
                 self.give_turns(wanted).await;
             }
             drop(held);
-            // Another task may just have left the queue to this one.
+            // Another task may have marked the key as changed, and failed to get the lock that this task held.
             if !self.queues.is_stirred(wanted) {
                 return;
             }
         }
     }
 
-    /// One turn for each in a queue, in order, as long as there is something of what they want.
+    /// Wakes each client of a queue once, in order, while the key holds the awaited type.
     async fn give_turns(&self, wanted: &Wanted) {
         let (db, key, kind) = wanted;
         let (mut behind, mut in_vain) = (0, BTreeSet::new());
@@ -275,8 +270,8 @@ impl Waiters {
         fingerprint(&self.head_of(*db, key), self.core.env.now_ms(), 0)
     }
 
-    /// Serves keys that have changed without anybody having been served, and forgets clients that
-    /// wait at nodes that are away. To be called about twice a second.
+    /// Wakes clients whose keys changed without a wake-up, and removes the clients of nodes that are down. Call about twice a
+    /// second.
     pub async fn repair_queues(self: &Arc<Self>) {
         if !self.queues.any() {
             return;
@@ -299,7 +294,7 @@ impl Waiters {
         }
     }
 
-    /// Takes a place in the queues of all keys that a command waits for.
+    /// Queues the client for all keys that its command waits for.
     fn take_places(&self, task: &Task, waits: &Waits) -> Places {
         let call = task.call();
         let view = self.core.view.load();
@@ -341,7 +336,7 @@ impl Waiters {
         Places(places)
     }
 
-    /// Whether these places are still where the keys are coordinated.
+    /// Returns whether the client is still queued at the current coordinators of its keys.
     fn are_right(&self, places: &Places) -> bool {
         let view = self.core.view.load();
         places.0.iter().all(|place| {
@@ -356,14 +351,14 @@ impl Waiters {
         })
     }
 
-    /// The node that queues clients for a region: its coordinator or, if that is unreachable from
-    /// here, a node that sees the region's changes.
+    /// Returns the node that queues clients for a region: its coordinator or, if that is unreachable from here, a node that sees
+    /// the region's changes.
     fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
         view.coordinator(region.partition)
             .map_or(view.me, |node| view.way_to(node))
     }
 
-    /// The queues of the keys that this node coordinates.
+    /// Returns the queues of the keys that this node coordinates.
     pub fn queues(&self) -> &Queues {
         &self.queues
     }
@@ -375,19 +370,19 @@ impl Drop for Waiters {
     }
 }
 
-/// A client's places in the queues of its keys, one at each coordinator of some of them.
+/// A blocked client's queue entries, one per coordinator of its keys.
 struct Places(Vec<Place>);
 
 struct Place {
     node: NodeId,
     me: NodeId,
-    /// The queues, if they are this node's.
+    /// `None` if the client is queued at another node.
     here: Option<Arc<Queues>>,
     env: Arc<dyn Env>,
     awaited: Awaited,
-    /// Where each of its keys stands among the command's arguments.
+    /// The index of each key in the command's arguments.
     positions: Vec<usize>,
-    /// The number of the key whose turn has come; none if the place is lost.
+    /// Yields the index of the key to retry; `None` if the queue position is lost.
     turn: BoxFuture<'static, Option<u64>>,
 }
 
@@ -396,7 +391,7 @@ impl Place {
         (self.me, self.awaited.waiter)
     }
 
-    /// Waits for the next turn.
+    /// Registers for the next wake-up.
     fn wait(&mut self) {
         self.turn = match &self.here {
             Some(queues) => queues
@@ -432,7 +427,8 @@ impl Drop for Place {
 }
 
 impl Places {
-    /// The next turn: the place, and where its key stands among the arguments, if it is of one. None when a place is lost.
+    /// Waits for a wake-up. Returns the index of the queue entry and, if only one key is to be retried, its argument index.
+    /// Returns `None` if a queue position is lost.
     async fn turn(&mut self) -> Option<(usize, Option<usize>)> {
         let turn = poll_fn(|context| {
             for (at, place) in self.0.iter_mut().enumerate() {
@@ -451,11 +447,11 @@ impl Places {
     }
 }
 
-/// Why a client goes on waiting, or does not.
+/// The result of one attempt at a blocking command.
 enum Tried {
     /// The command has a reply for the client.
     Found(Finished),
-    /// There was nothing.
+    /// The keys had no data.
     Nothing,
     /// No node could run the command.
     Unreached,
@@ -472,13 +468,12 @@ async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
     }
 }
 
-/// Whether a command that may wait has found nothing.
+/// Returns whether a blocking command's reply means that it found no data.
 pub fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
-/// The command to retry after an empty first attempt, with time-dependent arguments such as `$`
-/// fixed to that attempt.
+/// Returns the command to retry after an empty first attempt, with time-dependent arguments such as `$` fixed to that attempt.
 pub fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {
@@ -552,7 +547,7 @@ pub async fn wait<E>(
     }
 }
 
-/// The next turn, as [`Places::turn`] says it; none as well when keys are coordinated elsewhere from now on.
+/// Like [`Places::turn`], but also returns `None` when a key changes coordinator.
 async fn next_turn(
     current: &impl Fn() -> Arc<Coordinator>,
     queues: &Queues,

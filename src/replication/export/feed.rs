@@ -25,12 +25,13 @@ use crate::replication::step::{entry, takeover};
 use crate::replication::{Coordinator, CoordinatorCore};
 use crate::resp::Reply;
 
-/// Most feeds of a node. Each keeps the store from dropping old tables, and may fill a tap.
+/// The maximum number of export feeds per node. Each keeps the store from dropping old tables, and may buffer [`TAP_BYTES`] of
+/// changes.
 pub(super) const MAX_FEEDS: usize = 8;
 /// Memory for the changes that a follower has not been sent: Redis' default limit for a replica.
 const TAP_BYTES: usize = 256 << 20;
 
-/// The feeds of a node.
+/// The export feeds that are open on this node.
 #[derive(Default)]
 pub struct Feeds {
     gate: Arc<Gate>,
@@ -48,22 +49,22 @@ struct Feed {
     plan: FeedPlan,
     regions: Vec<Region>,
     hold: Mutex<Option<(Closed, Guard)>>,
-    /// Locked by blocking work only.
+    /// Locked only on threads that may block.
     output: Mutex<Output>,
 }
 
 #[derive(Default)]
 struct Output {
-    /// The snapshot twice: followers are told its length and version before its first byte.
+    /// The first of two passes over the snapshot. Followers need its length and version before its first byte.
     to_measure: Option<Records>,
     to_send: Option<Records>,
     tap: Option<Arc<Tap>>,
-    /// Dirty regions that this round has not come to.
+    /// The changed regions that remain to be sent in this round.
     round: Vec<Region>,
     unsent: BytesMut,
 }
 
-/// Does a step of the feed with this number.
+/// Runs one operation on the export feed with this id.
 pub async fn run_feed_step(
     coordinator: &Arc<Coordinator>,
     number: u64,
@@ -82,10 +83,10 @@ pub async fn run_feed_step(
         FeedStep::Read => return work_on(coordinator, feed?, Feed::read).await,
         FeedStep::Keep => {
             let feed = open.touch(number).ok_or(ExportError::Lost)?;
-            // A store that has failed is opened again only when no snapshot holds it.
+            // End the export if the store has failed, since an open snapshot prevents reopening the store.
             coordinator.replica.intake().check_sound()?;
             if feed.plan.changes {
-                check_speaks_for(coordinator, &feed.regions)?;
+                check_exportable(coordinator, &feed.regions)?;
             }
         }
         FeedStep::Close => open.remove(number),
@@ -105,7 +106,7 @@ async fn open_feed(
         })
     };
     let regions: Vec<Region> = (0..coordinator.databases).flat_map(of_db).collect();
-    check_speaks_for(coordinator, &regions)?;
+    check_exportable(coordinator, &regions)?;
     if !takeover::await_settled(coordinator, &regions).await {
         return Err(CatchUpError::TooMuch.into());
     }
@@ -127,7 +128,7 @@ async fn open_feed(
 }
 
 /// Refuses regions of which this node may lack acknowledged writes. Stand-ins do not count: they have no old keys.
-fn check_speaks_for(coordinator: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
+fn check_exportable(coordinator: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
     coordinator.replica.intake().check_sound()?;
     let view = coordinator.view.load();
     let speaks_for = |region: Region| {
@@ -145,7 +146,7 @@ fn check_speaks_for(coordinator: &CoordinatorCore, regions: &[Region]) -> Result
     })
 }
 
-/// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
+/// Pauses writes for the snapshot. Even if the export stalls, writes resume before the nodes that forwarded them time out.
 async fn hold_writes(coordinator: &Arc<Coordinator>, feed: &Arc<Feed>) -> Result<(), ExportError> {
     let guard = entry::lock(
         coordinator,
@@ -212,8 +213,8 @@ impl Feed {
                 second.push(other);
             }
         }
-        // A region may have been given away since the feed was opened.
-        check_speaks_for(coordinator, &self.regions)?;
+        // A region may have moved to other owners since the feed was opened.
+        check_exportable(coordinator, &self.regions)?;
         let now = coordinator.env.now_ms();
         let records = |copies| Some(Records::new(copies, now, self.plan.version));
         *self.output.lock() = Output {
@@ -238,7 +239,7 @@ impl Feed {
             .map_or(Reply::Nil, |records| records.summary.to_reply()))
     }
 
-    /// Some bytes, and whether they end the snapshot or the round.
+    /// Returns the next chunk, and whether it ends the snapshot or the round of changes.
     fn read(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
@@ -294,7 +295,7 @@ fn changes_of(
     region: Region,
     version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
-    // A view that did not get the region's lock fails here, before anything is taken from the tap.
+    // Fail early if the view did not get the region's lock, before any recorded changes are consumed.
     view.cell(b"")?;
     let mut changes = Changes::new(version);
     for (head, dirty) in tap.take(region)? {

@@ -1,11 +1,11 @@
-//! Holding back new writes while all nodes take their snapshots.
+//! Pauses new writes while all nodes take their snapshots.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// Closed while any [`Closed`] of it lives.
+/// Blocks new writes while any [`Closed`] guard exists.
 #[derive(Default)]
 pub struct Gate {
     closers: AtomicUsize,
@@ -16,7 +16,7 @@ pub struct Gate {
 pub struct Closed(Arc<Gate>);
 
 impl Gate {
-    /// Closes it.
+    /// Closes the gate until the returned guard is dropped.
     pub fn close(self: &Arc<Self>) -> Closed {
         self.closers.fetch_add(1, Ordering::SeqCst);
         Closed(self.clone())
@@ -28,7 +28,7 @@ impl Gate {
         self.closers.load(Ordering::SeqCst) > 0
     }
 
-    /// Waits until it is open.
+    /// Waits until the gate is open.
     pub async fn pass(&self) {
         loop {
             let opened = self.opened.notified();

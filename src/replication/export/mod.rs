@@ -1,8 +1,8 @@
 //! Exports: the whole cluster as one RDB snapshot, and its changes after that as Redis commands.
 //!
-//! The exporting node opens a feed at the coordinator of each partition. All of them hold back new writes and let
-//! their steps end, then all take snapshots of their stores, then all go on. So the export has only whole steps, and with
-//! each every write that was acknowledged before it began.
+//! The exporting node opens a feed at the coordinator of each partition. All coordinators pause new writes and finish their
+//! running steps, then all take snapshots, and then all resume. The export therefore contains only whole steps, and with each
+//! step every write acknowledged before it began.
 
 mod feed;
 mod gate;
@@ -33,30 +33,30 @@ use crate::replica::TapError;
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
-/// About how much is read at a time. Writes share the link with it.
+/// The approximate size of one read. It is small because replicated writes share the link.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How often feeds are told that they are still wanted.
+/// The interval between keepalive messages to the feeds.
 const KEEP_EVERY: Duration = Duration::from_secs(1);
-/// How often the snapshot is tried, and the pause in between: a node may have died a moment ago.
+/// The number of attempts to take the snapshot. An attempt can fail because a node has just died.
 const TRIES: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Why an export cannot begin or go on.
+/// Why an export cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// Keys of this partition might be missing.
+    /// Too few owners are available to export this partition completely.
     #[error("too few owners of partition {0} are up, or it has moved; see 'redynamo status'")]
     Owners(u16),
-    /// The named node has gone.
+    /// The named node does not respond.
     #[error("{0} does not answer")]
     Silent(String),
-    /// A feed is no longer there.
+    /// A coordinator has dropped its state for this export.
     #[error("a node has restarted, or has given up the export")]
     Lost,
-    /// Writes went on before all nodes had their snapshots.
+    /// Writes resumed before all nodes had taken their snapshots.
     #[error("the nodes took more than half of peer-timeout-ms for their snapshots")]
     Slow,
-    /// There are too many feeds.
+    /// Too many exports are running on a node.
     #[error("{} exports and replicas are being served already", feed::MAX_FEEDS)]
     TooMany,
     /// The layout changed while the export began.
@@ -65,7 +65,7 @@ pub enum ExportError {
     /// The libraries of functions cannot be read.
     #[error("too few nodes answer for the functions")]
     NoFunctions,
-    /// The named node refused a step.
+    /// The named node refused a request.
     #[error("{0}: {1}")]
     Refused(String, PeerRefusal),
     /// This node may lack acknowledged writes.
@@ -86,7 +86,7 @@ pub struct Export {
     sources: Vec<NodeId>,
 }
 
-/// One walk over all feeds: the first yields the records of the snapshot, each later one the changes until it began.
+/// One pass over all feeds. The first pass yields the snapshot, and each later pass the changes made before it began.
 pub struct Round<'a> {
     export: &'a Export,
     sources: &'a [NodeId],
@@ -134,7 +134,7 @@ impl Export {
             .await
             .into_iter()
             .try_for_each(|opened| opened.map(drop))?;
-        // In the order in which steps wait for their locks.
+        // Lock the nodes in the same order as transactions do, to avoid deadlocks.
         for node in &export.sources {
             export.ask(*node, FeedStep::Hold).await?;
         }
@@ -147,7 +147,7 @@ impl Export {
         Ok(export)
     }
 
-    /// Has all nodes read their snapshots once, side by side.
+    /// Measures the snapshots of all nodes concurrently, and returns the totals.
     pub async fn measure(&self) -> Result<ExportSummary, ExportError> {
         let parts = self.sources.iter().map(|node| async {
             loop {
@@ -173,7 +173,7 @@ impl Export {
         }
     }
 
-    /// Keeps the feeds open, until one of them can no longer be relied on.
+    /// Sends keepalives to all feeds until one fails, and returns that error.
     pub async fn keep(&self) -> ExportError {
         loop {
             sleep(KEEP_EVERY).await;
@@ -211,7 +211,7 @@ impl Drop for Export {
 }
 
 impl Round<'_> {
-    /// The next bytes, which may be none; nothing at the end.
+    /// Returns the next chunk, which may be empty, or `None` at the end of the round.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
         let Some((node, others)) = self.sources.split_first() else {
             return Ok(None);

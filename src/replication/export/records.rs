@@ -12,15 +12,15 @@ use crate::model::{Fault, RowKey};
 use crate::rdb::write::{RdbVersion, put_database};
 use crate::replica::CopiedRows;
 
-/// Yields the same bytes for the same copies, time and version.
+/// A deterministic RDB encoder: the same rows, time and version yield the same bytes.
 pub(super) struct Records {
     rows: Peekable<CopiedRows>,
     now: u64,
     version: Option<RdbVersion>,
     db: Option<Db>,
-    /// What is left of the last value.
+    /// The bytes of the current value that have not been returned yet.
     rest: Bytes,
-    /// Of what was read so far.
+    /// The totals of the records read so far.
     pub summary: ExportSummary,
 }
 

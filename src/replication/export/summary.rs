@@ -4,20 +4,17 @@ use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int};
 
-/// The figures of a snapshot, or of one node's part of it.
+/// The statistics of a snapshot, or of one node's part of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExportSummary {
-    /// Its version of RDB.
     pub version: RdbVersion,
-    /// Its length.
     pub bytes: u64,
-    /// Keys.
     pub keys: u64,
-    /// Keys with concurrent values, of which it has the one that plain reads answer.
+    /// Keys with concurrent values. The snapshot contains only the value that a plain read returns.
     pub with_siblings: u64,
-    /// Hash fields whose expiry the version cannot hold.
+    /// Hash fields whose expiry the RDB version cannot represent.
     pub dropped_expiries: u64,
-    /// Libraries of functions that the version cannot hold.
+    /// Function libraries that the RDB version cannot represent.
     pub dropped_libraries: u64,
     /// Streams that Redis 8.8 and Valkey 9.1 misread.
     pub legacy_streams: u64,
@@ -34,7 +31,7 @@ impl ExportSummary {
         self.legacy_streams += other.legacy_streams;
     }
 
-    /// A line for each way in which a server may get less than the cluster has.
+    /// Returns a warning for each kind of data that a server loading the snapshot may lose.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let counts = [
             (
@@ -56,7 +53,7 @@ impl ExportSummary {
             .map(|(what, count)| format!("{what}: {count}"))
     }
 
-    /// As it is sent to other nodes and to `redynamo export`.
+    /// Encodes the summary for other nodes and for `redynamo export`.
     pub fn to_reply(&self) -> Reply {
         let figures = [
             ("version", self.version as u64),

@@ -1,4 +1,4 @@
-//! Writes the keys of a backup as new writes, which earlier deletions do not cover.
+//! Restores the keys of a backup as new writes, so that earlier deletions do not hide them.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
-    /// Writes a key as its rows say, if it is missing or with `replace`. Whether it was written; `None` if they say that
-    /// it has ended.
+    /// Restores a key from its backed-up rows, if it is missing or `replace` is set. Returns whether it was written; `None` if
+    /// the rows hold no live value.
     ///
     /// # Errors
-    /// The write that failed. A part of a collection may be there then.
+    /// Returns the result of the write that failed. A collection may then be partly restored.
     pub async fn restore_key(
         self: &Arc<Self>,
         db: Db,
@@ -67,7 +67,7 @@ impl Coordinator {
                 .collect();
             fallback.run_internal(db, ".FILL", args).await?;
         }
-        // Otherwise all its elements have expired, and nothing was written.
+        // If `overwrites` is still set, all elements have expired and nothing was written.
         Ok((!overwrites).then_some(true))
     }
 
@@ -104,7 +104,7 @@ fn unreadable(fault: Fault) -> Finished {
 }
 
 impl Gathered {
-    /// A key by its rows, as others may see them.
+    /// Builds a key from its replicated rows, recomputing its summary and index rows.
     fn of(rows: Vec<(Bytes, Cell)>) -> Gathered {
         let mut gathered = Gathered::default();
         let Some(head) = rows.first().and_then(|(row, _)| RowKey::head_of(row)) else {

@@ -1,7 +1,7 @@
-//! Element export.
+//! Internal commands for copying a key between regions.
 //!
-//! Commands that only nodes send, each about one key at its coordinator: what a key holds, taken out a page at a time and
-//! written under another name. No client can name them.
+//! Each command runs at the coordinator of one key, and reads, writes or deletes its contents, collections a page at a time.
+//! Clients cannot call them.
 
 use bytes::Bytes;
 
@@ -81,7 +81,7 @@ static INTERNAL: [Spec; 8] = [
     .keys(Keys::FIRST),
 ];
 
-/// The internal command of this name.
+/// Looks up an internal command by name.
 pub fn internal(name: &[u8]) -> Option<&'static Spec> {
     INTERNAL
         .iter()
@@ -91,21 +91,21 @@ pub fn internal(name: &[u8]) -> Option<&'static Spec> {
         .find(|spec| spec.name.as_bytes() == name)
 }
 
-/// What was read of a key in one go: all but its collections' rows.
+/// A snapshot of a key without the elements of its collections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyOutline {
-    /// The context of having read it.
+    /// The causal context of the read.
     pub context: Bytes,
-    /// Its string.
+    /// The key's string value and its siblings.
     pub image: Option<Image>,
-    /// Whether it has collections.
+    /// Whether the key holds collections.
     pub more: bool,
-    /// When those end.
+    /// When the collections expire.
     pub ends: Deadline,
 }
 
-/// `.IMAGE key`: context, whether there are collections, their deadline, then value and deadline of the string's winner
-/// and of each sibling; nothing when the key is absent.
+/// `.IMAGE key`: returns the causal context, whether the key holds collections, their expiry time, and then the value and expiry
+/// time of each string version, winner first. Returns nil for a missing key.
 fn image(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let holds = view.holds(key)?;
@@ -127,7 +127,7 @@ fn image(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(head.into_iter().chain(parts).collect()))
 }
 
-/// What [`image`] answered.
+/// Parses the reply of [`image`].
 pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
@@ -152,7 +152,7 @@ pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     })
 }
 
-/// `.PARCELS key from`: where to go on, or nothing, then rows of its collections.
+/// `.PARCELS key from`: returns the next cursor (nil at the end), followed by a page of the key's elements.
 fn exported_elements(call: &Call, view: &mut View) -> Answer {
     let (exported_elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
     let exported_elements = exported_elements
@@ -166,8 +166,8 @@ fn exported_elements(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// `.PUT key nx value deadline …`: the winner first; nothing but the end of what is there when there is no value. Answers
-/// 0 when `nx` is 1 and the key is there.
+/// `.PUT key nx value deadline …`: stores a string and its siblings, winner first, or deletes the key if no value is given.
+/// Returns 0 if `nx` is 1 and the key exists.
 fn put(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" && draft.exists(key)? {
@@ -195,8 +195,8 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(1))
 }
 
-/// `.FILL key over deadline text exported …`: writes rows of collections; in place of all that is there if `over` is 1. A
-/// deadline is for the collections, beside a string if `text` is 1; `-` says nothing of it. Answers how many rows.
+/// `.FILL key over deadline text exported …`: writes collection elements and returns their count. If `over` is 1, deletes the key
+/// first. `deadline` sets the collections' expiry time unless it is `-`. `text` is 1 if the key also holds a string.
 fn fill(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" {
@@ -230,7 +230,7 @@ fn fill(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(count as i64))
 }
 
-/// `.REMOVE key context`: removes what was read.
+/// `.REMOVE key context`: deletes only the versions in the causal context.
 fn remove(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let context = draft
@@ -240,7 +240,6 @@ fn remove(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// An exported element as bytes.
 pub fn encode(exported: &ExportedElement) -> Bytes {
     let mut out = vec![exported.tag.byte()];
     put_bytes(&mut out, &exported.name);
@@ -255,7 +254,6 @@ pub fn encode(exported: &ExportedElement) -> Bytes {
     out.into()
 }
 
-/// What [`encode`] wrote.
 pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     use crate::base::codec::DecodeError::Unknown;
     let mut reader = Reader::new(raw.clone());
@@ -282,7 +280,7 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     })
 }
 
-/// A deadline as an argument.
+/// Formats an expiry time as a command argument; -1 means no expiry.
 pub fn text_of(deadline: Deadline) -> Bytes {
     deadline
         .ms()
@@ -323,7 +321,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_an_exported_element_or_an_error(raw: Vec<u8>) {
+        fn decoding_arbitrary_bytes_as_an_exported_element_never_panics(raw: Vec<u8>) {
             let _ = decode(&raw.into());
         }
     }

@@ -20,10 +20,10 @@ struct Input<'a> {
 }
 
 impl Fallback<'_> {
-    /// Counts the members that all keys have. Sorted sets are taken too if `kind` is theirs.
+    /// Counts the members common to all keys. Also accepts sorted sets if `kind` is `Zset`.
     pub(super) async fn count_common(self, kind: Kind) -> Result<Finished, Finished> {
         if !self.is_well_formed() {
-            // Which error comes first depends on what the keys hold.
+            // Run the full command, because a type error may take precedence over the syntax error.
             return self.read_gathered().await;
         }
         let keys: Vec<&Bytes> = self.task.call().keys().collect();
@@ -54,7 +54,7 @@ impl Fallback<'_> {
         Ok(Reply::Int(common.min(limit)).into())
     }
 
-    /// Whether the command accepts its arguments when no key exists.
+    /// Returns whether the command accepts its arguments when no key exists.
     fn is_well_formed(self) -> bool {
         let Handler::Read(command) = self.task.spec.run else {
             return false;
@@ -79,7 +79,7 @@ impl Fallback<'_> {
         }
     }
 
-    /// Those of `members` that the set has.
+    /// Returns those `members` that are in `set`.
     async fn members_among(
         self,
         set: &Input<'_>,
@@ -105,7 +105,7 @@ impl Fallback<'_> {
     }
 }
 
-/// The LIMIT of well-formed arguments: nothing else may follow the keys, and the last one counts.
+/// Returns the `LIMIT` of validated arguments. Only `LIMIT` options can follow the keys, and the last one wins.
 fn limit_of(args: &[Bytes], keys: usize) -> i64 {
     let given = args.get(2 + keys..).and_then(<[Bytes]>::last);
     given

@@ -1,4 +1,4 @@
-//! Lists of several partitions: the first that has an element, and moves between two.
+//! List commands across partitions: popping from the first non-empty list, and moving an element between lists.
 
 use bytes::Bytes;
 
@@ -9,12 +9,12 @@ use crate::replication::{Finished, Started, Task};
 use crate::resp::Reply;
 
 impl Fallback<'_> {
-    /// Asks one key after the other, each at its coordinator, until one has something.
+    /// Runs the command on each key in order, at that key's coordinator, until one returns data.
     pub(super) async fn first_of(self, waits: &Waits) -> Result<Finished, Finished> {
         let call = self.task.call();
         let keys = (waits.keys)(&call);
         if keys.is_empty() {
-            // Its arguments are wrong: the command itself reports that.
+            // The arguments are invalid. Run the command so that it reports the error.
             let region = self.coordinator.region_of(self.task.db, b"");
             return Ok(match self.coordinator.start_in(region, self.task.clone()) {
                 Started::Done(finished) | Started::Committed(finished, _) => finished,
@@ -43,13 +43,14 @@ impl Fallback<'_> {
         let call = self.task.call();
         let (from, to) = ends_moved(&call)?;
         let [source, target] = [1, 2].map(|at| call.arg(at).clone());
-        // The other key must be a list as well, or nothing; unless there is nothing to move.
+        // The target's type is checked only if the source has an element to move.
         let there = self.plain("LLEN", [source.clone()]).await?;
         if there.reply == Reply::Int(0) {
             return Ok(Reply::Nil.into());
         }
         self.plain("LLEN", [target.clone()]).await?;
-        // A plain pop would wait for the turns of blocked clients, and this may be such a turn. Here the blocking form does not block.
+        // A plain pop waits until woken clients have retried, and this command may be such a retry. The blocking form skips that
+        // wait, and does not block when called here.
         let pop = if from == End::Left { "BLPOP" } else { "BRPOP" };
         let taken = self.plain(pop, [source.clone(), "0".into()]).await?;
         let Reply::Array(mut popped) = taken.reply else {

@@ -1,12 +1,12 @@
 //! The fallback for a command over several regions that cannot be a [step](super::step): a node of 0.2.0 is a member, or the
 //! command is too large for `maxmemory`.
 //!
-//! It becomes commands of one region each, which are not atomic together. A copy is written before its source is removed,
-//! and the source is removed by the dots that were read, so a write that came in between stays.
+//! The command is split into single-region commands, which are not atomic together. A copy is written before its source is
+//! deleted. Only the source versions that were read are deleted, so a concurrent write survives.
 //!
 //! `MIGRATE` and a restore with `ANEW` use the same [internal commands](element_export).
 //!
-//! Scripts and transactions fall back beside a node of 0.2.0 too, and when they call a command such as `KEYS`: see
+//! Scripts and transactions also fall back if a 0.2.0 node is a member, or if they call a command such as `KEYS`: see
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
 
 mod anew;
@@ -44,11 +44,11 @@ use crate::replication::pubsub::Publisher;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task, Wrote, arguments};
 use crate::resp::Reply;
 
-/// What a gathered row takes, beside its name and value.
+/// The memory overhead of a fetched row, excluding its name and value.
 const GATHERED_ROW_BYTES: usize = 320;
 
 impl Coordinator {
-    /// Starts a command of several regions; `regions` are those of its keys in turn.
+    /// Starts a command that spans regions. `regions` has the region of each key, in order.
     pub(super) fn start_key_by_key(self: &Arc<Self>, task: Task, regions: &[Region]) -> Started {
         if task.quorum.report {
             return Started::Done(
@@ -56,7 +56,7 @@ impl Coordinator {
             );
         }
         let (this, regions) = (self.clone(), regions.to_vec());
-        // A detached command finishes although its client leaves, but is missing from `DYNAMO.TRACE`.
+        // A detached command completes even if its client disconnects, but is missing from `DYNAMO.TRACE`.
         let is_long = task.spec.across == Across::Gather || task.args.len() >= MANY_ARGUMENTS;
         let work = async move {
             match task.spec.across {
@@ -193,7 +193,7 @@ impl Fallback<'_> {
         let there = self
             .plain("SISMEMBER", [source.clone(), member.clone()])
             .await?;
-        // The other key must be a set as well, or nothing; unless there is nothing to move from.
+        // The target's type is checked only if the source exists.
         if self.read_image(&source).await?.is_none() {
             return Ok(Reply::Int(0).into());
         }
@@ -212,7 +212,7 @@ impl Fallback<'_> {
         ))
     }
 
-    /// SINTERSTORE and kin: what is read at several places is written at one, in place of what is there.
+    /// `SINTERSTORE` and related commands: fetches the source sets, and overwrites the target with the result.
     async fn store_combined(self, operation: Operation) -> Result<Finished, Finished> {
         let keys = self.task.args.get(2..).unwrap_or_default();
         let mut rows = self.gather_rows(keys.iter()).await?;
@@ -223,7 +223,7 @@ impl Fallback<'_> {
         self.store_rows(&self.arg(1), exported_elements).await
     }
 
-    /// Writes rows of a collection in place of all that a key holds.
+    /// Overwrites `target` with a collection of these elements.
     async fn store_rows(
         self,
         target: &Bytes,
@@ -238,8 +238,8 @@ impl Fallback<'_> {
         Ok(done)
     }
 
-    /// Stores a combination of sorted sets: `combine` says what is written in place of the key that
-    /// is written to, which comes first or, where it is an option, last.
+    /// Overwrites the target key with the sorted set that `combine` computes. The target is the first key, or the last if an
+    /// option names it.
     async fn store_scored(
         self,
         combine: fn(&Call, &mut View) -> Result<Vec<Scored>, CommandError>,
@@ -261,7 +261,7 @@ impl Fallback<'_> {
         self.store_rows(target, exported_elements).await
     }
 
-    /// Runs a command that changes nothing over what all its keys hold.
+    /// Fetches all keys of a read-only command, and evaluates it locally.
     async fn read_gathered(self) -> Result<Finished, Finished> {
         let mut rows = self.gather_rows(self.task.call().keys()).await?;
         let Handler::Read(command) = self.task.spec.run else {
@@ -286,7 +286,7 @@ impl Fallback<'_> {
         ))
     }
 
-    /// All that some keys hold, as rows.
+    /// Fetches the full contents of the keys as rows.
     async fn gather_rows(self, keys: impl Iterator<Item = &Bytes>) -> Result<Gathered, Finished> {
         let mut rows = Gathered::default();
         for key in keys {
@@ -343,7 +343,7 @@ impl Fallback<'_> {
         Ok((page, next))
     }
 
-    /// Writes all that was read of `source` under another name, its collections a page at a time.
+    /// Copies `source` to `target`: first the string in `read`, then the collections a page at a time.
     async fn put_all(
         self,
         source: &Bytes,
@@ -426,7 +426,8 @@ impl Fallback<'_> {
         Ok(done)
     }
 
-    /// XREAD and XREADGROUP: each stream at its own coordinator, once it is known that none of them will be refused.
+    /// `XREAD` and `XREADGROUP`: reads each stream at its coordinator, after checking that any consumer group exists on all of
+    /// them.
     async fn read_streams(self) -> Result<Finished, Finished> {
         let call = self.task.call();
         let asked = Reading::parse(&call)?;
@@ -541,7 +542,7 @@ impl Fallback<'_> {
         self.run_named(self.task.db, spec, args).await
     }
 
-    /// One internal command at its key's coordinator; an error reply ends the whole.
+    /// Runs an internal command at its key's coordinator. An error reply is returned as `Err`.
     pub(super) async fn run_internal(
         self,
         db: Db,
@@ -579,7 +580,7 @@ impl Fallback<'_> {
     }
 }
 
-/// What keys hold as rows for a view, and the memory that is claimed for what is made of them.
+/// Fetched rows that a `View` can read, and the memory reserved for processing them.
 struct Gathered(BTreeMap<Bytes, Arc<Cell>>, Growth);
 
 impl Default for Gathered {
@@ -589,7 +590,7 @@ impl Default for Gathered {
 }
 
 impl Gathered {
-    /// Takes in a row, if there is memory for it.
+    /// Adds a row, or fails if memory is short.
     fn keep(&mut self, row: Bytes, cell: Cell) -> Result<(), Finished> {
         let values = cell.versions().iter().map(|it| it.payload.data_len());
         let bytes = GATHERED_ROW_BYTES + row.len() + values.sum::<usize>();
@@ -625,7 +626,7 @@ impl RowSource for Gathered {
     }
 }
 
-/// A cell that shows an image: the winner has the latest dot.
+/// Builds a cell from a value and its siblings, giving the winner the highest dot.
 fn cell_of(image: &Image) -> Cell {
     let values = image.siblings.iter().chain([&image.winner]);
     Cell::of(values.zip(1..).map(|((data, deadline), counter)| {

@@ -12,7 +12,7 @@ use crate::replication::{Finished, Task, Wrote};
 use crate::resp::Reply;
 
 impl Fallback<'_> {
-    /// MSETNX: looks at all keys first, then sets them. Exact only within one slot.
+    /// `MSETNX`: checks that no key exists, then sets all. The two phases are not atomic.
     pub(super) async fn set_all_if_none(self) -> Result<Finished, Finished> {
         for key in self.task.call().keys() {
             if self.read_image(key).await?.is_some() {
@@ -29,11 +29,11 @@ impl Fallback<'_> {
         Ok(Finished::done(Reply::Int(1), done.wrote))
     }
 
-    /// MSETEX, in the same way.
+    /// `MSETEX`: checks the condition on all keys, then sets them one by one.
     pub(super) async fn set_all_expiring(self) -> Result<Finished, Finished> {
         let call = self.task.call();
         let asked = SetAll::parse(&call, self.coordinator.env.now_ms())?;
-        // Of a key that is named twice, the last value counts.
+        // If a key is given twice, the last value wins.
         let mut pairs = BTreeMap::new();
         for [key, value] in asked.pairs {
             pairs.insert(key.clone(), value.clone());

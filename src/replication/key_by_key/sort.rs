@@ -1,6 +1,5 @@
-//! SORT with patterns, or between partitions: the keys that patterns name may lie anywhere. Elements are read at their
-//! coordinator, what patterns name at theirs, many at a time; what is to be stored is written by one command. Not at one
-//! moment.
+//! `SORT` with patterns or across partitions. Reads the elements, then the keys that the patterns refer to in batches, each at
+//! its coordinator. One command writes the `STORE` result. The whole is not atomic.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,9 +14,9 @@ use crate::memory::{Growth, HEADROOM};
 use crate::replication::Finished;
 use crate::resp::Reply;
 
-/// Keys that are asked for at once.
+/// The number of keys read concurrently.
 const AT_ONCE: usize = 512;
-/// What an element, or what a pattern names for it, takes until the reply is made, beside its bytes.
+/// The memory overhead of each element or looked-up value until the reply is built.
 const SORTED_BYTES: usize = 128;
 
 impl Fallback<'_> {
@@ -66,7 +65,7 @@ impl Fallback<'_> {
         }
     }
 
-    /// What is at some keys, or in fields of theirs; nothing where there is no string, or no such field.
+    /// Reads the strings or hash fields that patterns refer to; `None` for each missing one.
     async fn named(
         self,
         keys: Vec<Option<(Bytes, Option<Bytes>)>>,
@@ -87,7 +86,7 @@ impl Fallback<'_> {
                     {
                         Err(failed)
                     }
-                    // One that holds something else is as good as absent.
+                    // A key of the wrong type counts as missing.
                     _ => Ok(None),
                 }
             });
@@ -99,7 +98,7 @@ impl Fallback<'_> {
         Ok(found)
     }
 
-    /// Writes a list in place of all that is there.
+    /// Overwrites `target` with a list.
     async fn store_list(
         self,
         target: &Bytes,

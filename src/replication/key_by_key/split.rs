@@ -1,4 +1,4 @@
-//! Commands such as `MGET` and `DEL`: each region answers for its own keys, and the replies are combined.
+//! Splits commands such as `MGET` and `DEL` by region, and combines the replies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ struct Place {
 }
 
 impl Coordinator {
-    /// Runs one part for each region; `regions` are those of the keys in turn.
+    /// Runs one subcommand per region. `regions` has the region of each key, in order.
     pub(super) async fn run_split(
         self: &Arc<Self>,
         task: Task,
@@ -74,11 +74,10 @@ impl Coordinator {
     }
 }
 
-/// Parts of a large command that run at once. More would wait for each other beyond their time limits, and all other
-/// commands behind them.
+/// How many parts of a large command run concurrently. More would time out waiting for each other, and delay all other commands.
 const LARGE_PARTS_AT_ONCE: usize = 2;
 
-/// The arguments of each region's part, and where each key went; `regions` are those of the keys in turn.
+/// Splits the arguments by region, and returns each key's position in the parts. `regions` has the region of each key, in order.
 fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
     let step = match task.spec.keys {
         Keys::Range { step, .. } => step,
@@ -116,8 +115,8 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
     (parts, places)
 }
 
-/// The result of the whole command if a part failed. A write is not reported as not done if another
-/// part may have taken effect.
+/// Returns the result of the whole command if a part failed. A write is not reported as not done if another part may have taken
+/// effect.
 fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
     if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
@@ -129,7 +128,7 @@ fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     }
 }
 
-/// One reply of many.
+/// Combines the replies of the parts into one.
 fn combined(replies: Vec<Reply>, combine: Combine, places: &[Place]) -> Reply {
     match combine {
         Combine::Sum => Reply::Int(

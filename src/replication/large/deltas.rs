@@ -1,8 +1,8 @@
 //! Deltas from peers that have to wait for a large value.
 //!
-//! Nearly all take effect at once. One with a large value waits until that is fetched, and one with a patch waits for
-//! the version that it changes, which is fetched from the sender if it is not on its way. Later changes of the same rows
-//! wait in line behind them, or the earlier one would seem to be in conflict with them. All other deltas go ahead.
+//! Most deltas are applied at once. A delta with a large value waits until the value is fetched. A delta with a patch waits for
+//! the base version, which is fetched from the sender unless it is in transit. Later changes to the same rows queue behind them,
+//! to avoid false conflicts. All other deltas proceed.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::Coordinator;
 use crate::replication::repair::sync::SyncError;
 
-/// For so many of its rows a delta stands in line, beside those with large values.
+/// The maximum number of rows on which a delta queues, in addition to its rows with large values.
 const ROWS_IN_LINE: usize = 256;
 
-/// Whether a delta is small, and waits behind no large work.
+/// Whether a delta is small and need not queue behind large work.
 pub fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_texts().next().is_none()
@@ -33,7 +33,7 @@ pub fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
         && !transfers.lines.is_any_taken(delta.region, rows)
 }
 
-/// Answers [`Request::Apply`] and [`Request::Keep`].
+/// Handles [`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) and [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep).
 pub fn receive(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
@@ -74,7 +74,7 @@ pub fn receive(
     .boxed()
 }
 
-/// Fetches what a delta needs, and applies it. The caller has the turn of its rows.
+/// Fetches the large values and patch bases of a delta, and applies it. The caller must be first in the queues of its rows.
 async fn complete_and_apply(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
@@ -103,7 +103,8 @@ async fn complete_and_apply(
     }
 }
 
-/// Makes up for patches without a base. The sender has their results, or has superseded them since.
+/// Fetches a row whose patches cannot be applied because the base version is missing. The sender has the patched versions, or has
+/// superseded them.
 async fn fetch_patched(
     coordinator: &Coordinator,
     (from, region): (NodeId, Region),
@@ -129,7 +130,8 @@ async fn fetch_patched(
     {
         return Ok(());
     }
-    // An answer is only about the dots that were named. What is new in this one comes with the patches in line.
+    // A response covers only the dots in the request, so ask whether the patches were superseded. Ignore newer versions, which
+    // arrive with the queued patches.
     let mut later = coordinator
         .syncs
         .ask_row(from, region, row, patches)

@@ -1,5 +1,5 @@
-//! Requests that cannot take effect at once: lent ones, and those for keys that long work holds. They wait in their
-//! region's line, in a task of their own, so that the link goes on with all others. Requests for other keys go ahead.
+//! Incoming requests that cannot run at once, because they must be fetched in parts or a long-running command holds their keys.
+//! They wait in their region's queue in a separate task, so that the link keeps serving requests for other keys.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::replication::{Coordinator, Finished};
 /// A delta with this many rows takes a millisecond or more.
 const MANY_ROWS: usize = 512;
 
-/// The node, to which requests are passed once they are complete and first in line.
+/// The receiver of requests that are fully fetched and first in their queue. The node implements it.
 pub trait RequestHandler: Send + Sync + 'static {
     fn coordinator(&self) -> &Arc<Coordinator>;
 
@@ -32,7 +32,7 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn apply(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<PendingResponse, Fault>;
 }
 
-/// Does what `from` asks, and answers.
+/// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
 pub fn answer(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
@@ -76,7 +76,8 @@ pub fn answer_lent(
         let transfers = &coordinator.transfers;
         let (encoded, asked_ms) = match transfers.fetch_message(from, loan, !is_delta).await {
             Ok(fetched) => fetched,
-            // Nothing was done, and another node would only pass it on to this one.
+            // Return an error reply: after a refusal the sender would try another node, which would forward the command here
+            // again.
             Err(TransferError::Fault(fault)) if !is_delta => {
                 let finished = Finished::from(CommandError::from(fault));
                 return finished.into_response(&coordinator.view.load(), from);
@@ -91,7 +92,7 @@ pub fn answer_lent(
                 answer_in_order(handler, from, request, region, place).await
             }
             (Some(Ok(mut request @ Request::Command(CommandRequest::Execute { .. }))), None) => {
-                // The client's node waits anew from each part that it hands out.
+                // Extend the deadline by the transfer time, since the sender restarts its timeout with each part.
                 if let Request::Command(CommandRequest::Execute {
                     until_ms: Some(until_ms),
                     hops: 1,
@@ -126,7 +127,7 @@ async fn answer_in_order(
     region: Region,
     mut place: LinePlace,
 ) -> Response {
-    // The link looks once whether an answer is ready.
+    // The link polls the future once inline; yield so that the work runs in a separate task.
     yield_now().await;
     place.wait().await;
     let coordinator = handler.coordinator();

@@ -1,4 +1,4 @@
-//! Commands that are large, and those that come for keys that long work holds.
+//! Support for large commands, and for commands whose keys a long-running command holds.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, Finished, Started, Task};
 use crate::ring::Token;
 
-/// Merely walking over so many arguments, or items of a reply, takes a thread long enough for others to notice.
+/// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
 pub const MANY_ARGUMENTS: usize = 4_096;
 
 impl Task {
-    /// The keys that a command names; all if it names none.
+    /// Returns the keys that the command names, or all keys if it names none.
     pub(in crate::replication) fn key_set(&self) -> KeySet {
         let keys: KeySet = self.call().keys().map(|key| Token::of(key)).collect();
         if keys == KeySet::default() {
@@ -28,7 +28,8 @@ impl Task {
         }
     }
 
-    /// What is known of a command's length beforehand. A script holds its region, since others are told BUSY by that.
+    /// Predicts whether the command is long-running. A script always holds its region's lock, which is how other clients get
+    /// `BUSY`.
     #[inline]
     pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
         let bytes: usize = self.args.iter().map(Bytes::len).sum();
@@ -56,7 +57,7 @@ impl Task {
     }
 }
 
-/// Writes those blobs before the command takes its region's lock.
+/// Writes a command's large arguments to blob files before the command takes its region's lock, and then runs it.
 pub fn start_prepared(coordinator: &Arc<Coordinator>, region: Region, task: Task) -> Started {
     let coordinator = coordinator.clone();
     Started::Later(Box::pin(async move {

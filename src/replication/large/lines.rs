@@ -1,4 +1,4 @@
-//! Lines in which changes wait behind a large one, so that they still take effect in the order in which they came.
+//! Queues in which changes wait behind a large change, so that they take effect in arrival order.
 //!
 //! Order is not needed for correctness. But a patch that overtakes its base makes its receiver fetch the whole value.
 
@@ -14,27 +14,27 @@ use tokio::sync::watch;
 use crate::base::id::Region;
 use crate::model::KeySet;
 
-/// Most requests that wait in lines. Further deltas are refused, and syncs make up for them.
+/// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
 const MOST_IN_LINE: usize = 65_536;
 
-/// What a line is for: a row of a region, or with an empty row the region itself.
+/// The key of a queue: a row of a region, or the whole region if the row key is empty.
 type Line = (Region, Bytes);
 
-/// The last turn of each line that anybody is in.
+/// FIFO queues per row and per region. Only the tail of each non-empty queue is stored.
 #[derive(Default)]
 pub struct Lines {
     last: Mutex<BTreeMap<Line, Last>>,
     places: AtomicUsize,
 }
 
-/// The end of a line.
+/// The tail of a queue.
 struct Last {
     ended: watch::Receiver<()>,
-    /// Of a region's line: the keys that anybody has waited for since it was empty.
+    /// For a region's queue, the keys of all requests that have entered since it was last empty.
     keys: KeySet,
 }
 
-/// A place in some lines. Those behind it go on when it is dropped.
+/// A position in one or more queues. Dropping it lets the next waiters proceed.
 pub struct LinePlace {
     all: Arc<Lines>,
     lines: SmallVec<[Line; 1]>,
@@ -47,12 +47,12 @@ impl Lines {
         self.places() >= MOST_IN_LINE
     }
 
-    /// How many turns there are in all.
+    /// Returns the total number of queued requests.
     fn places(&self) -> usize {
         self.places.load(Ordering::Relaxed)
     }
 
-    /// Whether anybody is in the line of one of these rows.
+    /// Whether a request is queued on any of these rows.
     pub fn is_any_taken<'a>(
         &self,
         region: Region,
@@ -61,7 +61,7 @@ impl Lines {
         self.places() > 0 && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
     }
 
-    /// Whether a request for these keys would overtake one that is in the line of their region.
+    /// Whether a request for these keys would overtake a request in the region's queue.
     pub fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let overlaps = |last: &Last| last.keys.overlaps(&keys());
         self.places() > 0
@@ -72,7 +72,7 @@ impl Lines {
                 .is_some_and(overlaps)
     }
 
-    /// Joins the line of a region, for some of its keys.
+    /// Enters a region's queue for the given keys.
     pub fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> LinePlace {
         let place = self.enter(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
@@ -81,7 +81,7 @@ impl Lines {
         place
     }
 
-    /// Joins several lines at one moment, so that no two turns wait for each other.
+    /// Enters the queues of several rows atomically, so that two requests cannot deadlock.
     pub fn enter(self: &Arc<Self>, region: Region, rows: impl Iterator<Item = Bytes>) -> LinePlace {
         let mut lines: SmallVec<[Line; 1]> = rows.map(|row| (region, row)).collect();
         lines.sort();
@@ -108,10 +108,10 @@ impl Lines {
 }
 
 impl LinePlace {
-    /// Waits for those ahead.
+    /// Waits until the preceding requests have left the queues.
     pub async fn wait(&mut self) {
         while let Some(ahead) = self.ahead.last_mut() {
-            // Nothing is ever sent: it ends when its turn is dropped.
+            // Nothing is sent on the channel; the wait ends when the predecessor is dropped.
             let _ = ahead.changed().await;
             self.ahead.pop();
         }
@@ -141,7 +141,7 @@ mod tests {
     use crate::base::id::{Db, Partition};
 
     #[test]
-    fn a_turn_waits_for_all_that_entered_any_of_its_lines_before() {
+    fn request_waits_for_earlier_requests_in_all_its_queues() {
         let region = Region {
             db: Db(0),
             partition: Partition(0),

@@ -10,7 +10,7 @@ use crate::causality::Text;
 use crate::causality::text::{TextError, TextSource, lay_over};
 use crate::replication::fetch::SourceTable;
 
-/// Most loans at once. Each may keep a deleted value on disk.
+/// The maximum number of values held for peers to fetch. Each may keep a deleted value on disk.
 const MOST: usize = 4_096;
 
 /// What is lent, by number.
@@ -18,20 +18,20 @@ pub(super) type Loans = SourceTable<Lent, MOST>;
 
 #[derive(Clone)]
 pub(super) struct Lent {
-    /// Whole or open.
+    /// The bytes, either in memory or readable on demand.
     pub text: Text,
-    /// The region in which fetching it counts as progress.
+    /// The region whose timeouts are extended while the value is being fetched.
     pub region: Option<Region>,
 }
 
-/// Pieces of memory as one text, without a copy.
+/// Several buffers that are read as one value, without being concatenated.
 struct Chain {
-    /// Each with its offset.
+    /// Each buffer with its offset in the value.
     pieces: Vec<(usize, Bytes)>,
     len: usize,
 }
 
-/// The text of pieces one behind the other.
+/// Joins buffers into one value without copying them.
 pub(super) fn chain(pieces: Vec<Bytes>) -> Text {
     let mut len = 0;
     let place = |piece: Bytes| {

@@ -1,9 +1,8 @@
-//! Long replies of which another node has the elements: they come a part at a time, as the client takes them.
+//! Streams a long reply from another node in parts, at the pace of the client.
 //!
-//! The node that has them keeps the reply and tells its number. The node that answers the client
-//! asks for part after part, and says when it wants no more. So neither has more of it in memory
-//! than a part. Where one breaks off, the client's connection ends, as it does when its own node
-//! cannot read on.
+//! The coordinator keeps the reply and returns its id. The client's node requests one part at a time, and releases the reply at
+//! the end. Neither node holds more than one part in memory. If the transfer fails, the client's connection is closed, as after a
+//! local read error.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ use crate::replication::fetch::{OpenSource, PartError, PartReader, SourceTable};
 use crate::replication::{CoordinatorCore, Finished};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
-/// Bytes of elements that one answer holds.
+/// The approximate size of the elements in one response.
 const PART_BYTES: usize = 256 * 1024;
 
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
@@ -43,7 +42,7 @@ impl LongReplies {
         }
     }
 
-    /// What another node is answered: the reply, or the numbers of those that it is to ask for in parts.
+    /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
     pub fn answer(&self, asker: NodeId, finished: Finished) -> Response {
         let view = self.core.view.load();
         // A node that was removed may forward commands, but is refused when it asks for parts.
@@ -88,7 +87,7 @@ impl LongReplies {
         number
     }
 
-    /// The next elements of a reply that was kept.
+    /// Returns the next elements of the long reply with this id.
     pub async fn next_part(&self, asker: NodeId, number: u64) -> Response {
         let Some(long) = self.kept.touch(number) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
@@ -119,13 +118,13 @@ impl LongReplies {
         self.kept.remove(number);
     }
 
-    /// Forgets replies of which nobody asks for more. To be called now and then.
+    /// Drops the replies that peers have stopped fetching. Call it periodically.
     pub fn forget_idle(&self) {
         self.kept
             .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
 
-    /// The replies that `node` keeps under these numbers, under their names.
+    /// Opens several long replies on `node`, and combines them into one reply of name-value pairs.
     pub(in crate::replication) async fn named_at(
         &self,
         node: NodeId,
@@ -144,7 +143,7 @@ impl LongReplies {
         Reply::Named(pairs).into()
     }
 
-    /// The reply that `node` keeps under this number, with its first part.
+    /// Opens the long reply with this id on `node`, and fetches its first part.
     pub(in crate::replication) async fn long_at(
         &self,
         node: NodeId,
@@ -190,7 +189,7 @@ impl Finished {
     }
 }
 
-/// Where the elements of a reply come from.
+/// A long reply that is being fetched from a peer.
 struct Source {
     parts: OpenSource,
     transfers: Arc<Transfers>,
@@ -224,14 +223,14 @@ fn read_all(items: Bytes) -> Decoded<Vec<Reply>> {
     Ok(replies)
 }
 
-/// How many elements are left of a reply; none if the node is stopping.
+/// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
 pub async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
     let long = long.clone();
     blocking(env, move || long.left()).await
 }
 
-/// Has elements appended to `out` by `put`, which is told how many are left, until it has enough bytes, off the threads that
-/// serve sockets; says whether there are more.
+/// Encodes elements into `out` on a blocking thread until it holds `enough` bytes. `put` receives each element and the number
+/// remaining. Returns the buffer, and whether more elements follow.
 ///
 /// # Errors
 /// When fewer elements can be read than were promised.

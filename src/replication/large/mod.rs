@@ -40,14 +40,15 @@ use crate::base::timeouts;
 use crate::memory::Turnstile;
 use crate::model::KeySet;
 
-/// Lends and fetches what is large.
+/// Transfers large values and messages between nodes in parts.
 pub struct Transfers {
     core: Arc<CoordinatorCore>,
     scripts: Runnings,
     loans: Loans,
-    /// Where changes wait behind large ones.
+    /// The queues in which changes wait behind large changes.
     lines: Arc<Lines>,
-    /// Under `maxmemory`, lent deltas pass here: they cannot be refused, and come from all peers at once.
+    /// Limits the memory of incoming large deltas under `maxmemory`. They cannot be refused, and may arrive from all peers at
+    /// once.
     turnstile: Turnstile,
 }
 
@@ -62,7 +63,8 @@ impl Transfers {
         })
     }
 
-    /// Waits without a thread while long work holds some of these keys. A slow script has its own answer for those who wait.
+    /// Waits asynchronously while a long-running command holds any of these keys. Stops waiting if a slow script holds the
+    /// region, since requests are then refused.
     pub async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
         let long_work = self.core.replica.long_work();
         if !long_work.holds(region, KeySet::all) {
@@ -72,7 +74,7 @@ impl Transfers {
         while long_work.wait(region, &keys).await && self.scripts.holding(region).is_none() {}
     }
 
-    /// Whether long work holds some of these keys, or a request waits for them.
+    /// Whether a long-running command holds any of these keys, or a queued request waits for them.
     pub fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.lines.has_waiting(region, keys) || self.core.replica.is_held(region, keys)
     }

@@ -1,10 +1,10 @@
-//! Slow is not dead: where large work is under way, in this node or another, time limits wait for it.
+//! Extends timeouts while large work is in progress on any node, so that slow work is not mistaken for a failure.
 //!
-//! A node tells all others, four times in a `peer-timeout-ms`, in which regions it is transferring or storing something
-//! large. A wait in such a partition ends no earlier than one timeout after the last of these signs. A node that is dead,
-//! stopped or cut off gives none, so failures are noticed as soon as ever. Signs are not passed on.
+//! Four times per `peer-timeout-ms`, a node reports to all peers in which regions it is transferring or storing large data. A
+//! wait in such a partition ends no earlier than one timeout after the last report. A dead, paused or partitioned node sends no
+//! reports, so failure detection is not delayed. Reports are not relayed.
 //!
-//! Nothing is looked up before a time limit has passed, so small commands pay nothing for this.
+//! Progress is checked only after a timeout expires, so small commands have no overhead.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,25 +19,25 @@ use tokio::time::{Instant, timeout_at};
 use crate::base::id::Region;
 use crate::base::timeouts;
 
-/// The last signs of progress in each region.
+/// Tracks when large work last made progress in each region.
 pub struct Progress {
     timeout: Duration,
     regions: Mutex<BTreeMap<Region, Signs>>,
-    /// Notified when this node has something to tell.
+    /// Notified when this node has progress to report.
     begun: Notify,
 }
 
 #[derive(Clone, Copy)]
 struct Signs {
-    /// Pieces of work that are under way here.
+    /// The number of large operations in progress on this node.
     in_progress: usize,
-    /// When work here last began, advanced or ended.
+    /// When local work last began, advanced or ended.
     own: Option<Instant>,
-    /// When work last did so on any node.
+    /// When work last made progress on any node.
     any: Instant,
 }
 
-/// Large work that is under way until this is dropped.
+/// Marks large work as in progress until the guard is dropped.
 pub struct ProgressGuard {
     progress: Arc<Progress>,
     region: Region,
@@ -59,23 +59,24 @@ impl Progress {
         ProgressGuard { progress, region }
     }
 
-    /// Whether work that has taken so long should count as large.
+    /// Whether work has run long enough to need progress reports.
     pub fn is_worth_reporting(&self, taken: Duration) -> bool {
         taken > timeouts::node::progress_report(self.timeout)
     }
 
-    /// Large work has advanced here.
+    /// Records that local large work in a region has advanced.
     pub fn advance(&self, region: Region) {
         self.note_own(region, 0);
     }
 
-    /// A peer says that it is working in these regions.
+    /// Records a peer's report of progress in these regions.
     pub fn note_remote(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
         regions.for_each(|region| _ = signs_now(&mut all, region));
     }
 
-    /// The last sign of progress in a region's partition, or in any. All databases of a partition wait for its term.
+    /// Returns the time of the last progress in the region's partition, or anywhere for `None`. The whole partition counts
+    /// because its databases share one term.
     pub fn last(&self, region: Option<Region>) -> Option<Instant> {
         let all = self.regions.lock();
         let counts = |at: &Region| region.is_none_or(|it| it.partition == at.partition);
@@ -83,13 +84,13 @@ impl Progress {
         signs.map(|(_, signs)| signs.last()).max()
     }
 
-    /// A later deadline for one that has passed, if there was progress since a timeout before now.
+    /// Returns an extended deadline, one timeout after the last progress, if that is still in the future.
     pub fn later(&self, region: Option<Region>) -> Option<Instant> {
         let later = self.last(region)? + self.timeout;
         (later > Instant::now()).then_some(later)
     }
 
-    /// Waits for `work` until `deadline`, and beyond that for as long as there is progress in a region, or in any.
+    /// Waits for `work` until `deadline`, which is extended while there is progress in `region` (anywhere for `None`).
     pub async fn timeout_at<T>(
         &self,
         region: Option<Region>,
@@ -105,7 +106,7 @@ impl Progress {
         }
     }
 
-    /// Waits until there is something to tell the other nodes, and answers it.
+    /// Waits until a progress report is due, and returns the regions to report.
     pub async fn next_report(&self) -> Vec<Region> {
         let pause = timeouts::node::progress_report(self.timeout);
         loop {
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_ends_one_timeout_after_the_last_sign_in_its_region() {
+    async fn wait_ends_one_timeout_after_the_last_progress_in_its_region() {
         let progress = Progress::new(TIMEOUT);
         let work = progress.begin(region(1));
         tokio::spawn(async move {
@@ -203,14 +204,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn work_that_is_stuck_keeps_nobody_waiting_for_ever() {
+    async fn stuck_work_does_not_extend_timeouts_indefinitely() {
         let progress = Progress::new(TIMEOUT);
         let _stuck = progress.begin(region(1));
         assert!(waited(&progress, region(1)).await <= timeouts::node::STUCK_WORK + TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_nodes_own_work_is_news() {
+    async fn progress_report_includes_only_local_work() {
         let progress = Progress::new(TIMEOUT);
         progress.note_remote([region(2)].into_iter());
         let _work = progress.begin(region(1));

@@ -25,23 +25,23 @@ use crate::replica::LeafRows;
 use crate::replication::fetch::{OpenSource, PartReader};
 use crate::replication::repair::throttle::Work;
 
-/// Parts that are asked for ahead.
+/// The number of parts requested concurrently.
 const WINDOW: usize = 4;
 
-/// Why something was not fetched.
+/// Why a large value or message could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// The peer does not hand it out.
+    /// The peer did not deliver the data.
     #[error("a transfer broke off")]
     Broken,
-    /// This node has no room for it.
+    /// This node cannot store the data, for example for lack of memory or disk space.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 /// Rows that came from a peer, or go to one.
 pub trait Versions: Send {
-    /// The texts of their versions, each with its row and its dot.
+    /// Iterates over the values of all versions, each with its row key and dot.
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
 }
 
@@ -64,7 +64,7 @@ impl Versions for LeafRows {
     }
 }
 
-/// Tells the lender when it is dropped that no more is needed.
+/// A value that a peer holds for this node to fetch. Dropping it releases the value on the peer.
 struct Borrowed {
     source: OpenSource,
     loan: Loan,
@@ -72,8 +72,8 @@ struct Borrowed {
 }
 
 impl Transfers {
-    /// Fetches the lent texts of rows that a peer answered. The turn is to be kept until they are merged: patches of them
-    /// that come meanwhile wait for it.
+    /// Fetches the large values of the rows in a peer's response. Hold the returned queue position until the rows are merged, so
+    /// that incoming patches wait for their base.
     pub async fn fetch_answered(
         &self,
         (peer, region): (NodeId, Region),
@@ -85,7 +85,7 @@ impl Transfers {
         if !loans.iter().any(is_new) {
             return Ok(None);
         }
-        // A value that is being written into always differs by the patch that is on its way.
+        // Wait for patches in flight: a value that is being modified always differs by one, and need not be fetched whole.
         sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
         let lent = loans.iter().map(|(row, ..)| row.clone());
         let mut place = self.lines.enter(region, lent);
@@ -94,8 +94,8 @@ impl Transfers {
         Ok(Some(place))
     }
 
-    /// Fetches lent texts into blobs. Unless `all` are wanted, those of versions that are known here stay lent: applying
-    /// ignores them.
+    /// Fetches the large values of `rows` into blobs. Unless `all` is set, skips the versions that this replica has seen, since
+    /// applying ignores them.
     pub async fn fetch_texts(
         &self,
         (peer, region): (NodeId, Region),
@@ -106,7 +106,7 @@ impl Transfers {
         self.fetch_loans(region, rows, loans, (None, all)).await
     }
 
-    /// Fetches the lent pieces of an intent into blobs, unless they are `known`.
+    /// Fetches the large pieces of an intent into blobs, reusing the local copies in `known`.
     pub async fn fetch_pieces(
         &self,
         (peer, region): (NodeId, Region),
@@ -125,12 +125,13 @@ impl Transfers {
         Ok(())
     }
 
-    /// Tells a peer that the lent texts of rows are not needed.
+    /// Notifies a peer that this node will not fetch the large values of `rows`.
     pub fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
         drop(self.borrowed(peer, rows));
     }
 
-    /// An answer as the peer made it, but for its texts.
+    /// Fetches and decodes the response behind a [`Response::Lent`]; returns other responses unchanged. Large values in rows are
+    /// fetched separately.
     pub async fn fetch_answer(
         &self,
         peer: NodeId,
@@ -146,8 +147,8 @@ impl Transfers {
         }
     }
 
-    /// Fetches an encoded message into memory. What `may_be_refused` must fit beside what is in flight. Also answers a
-    /// time on this node's clock before which its last part was not asked for.
+    /// Fetches an encoded message into memory. If `may_be_refused` is set, the message must fit the memory budget. Also returns a
+    /// lower bound on the local uptime at which the last part was requested.
     pub async fn fetch_message(
         &self,
         peer: NodeId,
@@ -239,7 +240,7 @@ impl Transfers {
         let mut parts = std::pin::pin!(borrowed.parts());
         while let Some(part) = parts.next().await {
             let part = part?;
-            // Waiting for the lender is no progress; waiting for the disk is.
+            // Time spent writing to disk counts as progress; time spent waiting for the peer does not.
             let _in_progress = progress.begin(region);
             if let Some(work) = work {
                 self.core.throttle.take_rows(work, 0, part.len()).await;

@@ -1,4 +1,5 @@
-//! Transfers: what is too large for one message is lent, and its receiver fetches it a part at a time.
+//! The sending side of transfers. The sender keeps data that is too large for one message as a loan, which the receiver fetches
+//! in parts.
 //!
 //! ```text
 //! a large value     stays out of its delta or answer, which names a loan ─▶ fetched into a blob ─▶ applied
@@ -8,7 +9,7 @@
 //! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
 //! sender no memory. Each part is a sign of [progress](super::progress_reports). A transfer that fails is a message that was lost.
 //!
-//! A node that was removed is sent everything whole. This file is the sending side, [`receiving`](super::receiving) the receiving one.
+//! A removed node receives whole messages instead. See [`receiving`](super::receiving) for the other side.
 
 use std::ops::Range;
 
@@ -33,19 +34,19 @@ use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
 
 type Call = BoxFuture<'static, Result<Response, CallError>>;
 
-/// The loan of a forwarded command. It ends when this is dropped: nobody waits for the command any more.
+/// A large forwarded command that the coordinator may fetch. Dropping this guard withdraws the command.
 pub(in crate::replication) struct LentCommand<'a> {
     transfers: &'a Transfers,
     number: u64,
 }
 
 impl Transfers {
-    /// Whether a delta takes a peer much longer than a small one does.
+    /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
     pub fn is_large(&self, delta: &Delta) -> bool {
         delta.weight() > self.message_bytes() || has_open(delta)
     }
 
-    /// Sends a request that may have a delta: see [`Env::call`](crate::env::Env::call).
+    /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
     pub fn call(&self, peer: NodeId, request: &Request) -> Call {
         let not_sent = || ready(Err(CallError::NotSent)).boxed();
         let Some(delta) = request.delta() else {
@@ -88,7 +89,8 @@ impl Transfers {
         (call, lent)
     }
 
-    /// What a peer is sent in the place of an answer.
+    /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
+    /// fetches.
     pub fn to_answer(
         &self,
         peer: NodeId,
@@ -115,7 +117,7 @@ impl Transfers {
         let mut encoded = BytesMut::with_capacity(answer.weight());
         answer.put(&mut encoded);
         let text = self.counted(encoded.freeze()).into();
-        // Without a loan it goes whole: a write that was done must not be refused.
+        // If the loan table is full, send the response whole: a completed write must not be reported as refused.
         self.lend(text, region).map_or(answer, Response::Lent)
     }
 
@@ -133,28 +135,28 @@ impl Transfers {
         }
     }
 
-    /// All bytes of a loan, for an observer.
+    /// Returns all bytes of a loan, for inspection.
     pub fn lent(&self, loan: Loan) -> Option<Bytes> {
         load_open(&self.loans.touch(loan.number)?.text).ok()
     }
 
-    /// The peer needs no more of a loan.
+    /// Frees the data of a loan that the peer has finished fetching.
     pub fn end(&self, number: u64) {
         // The entry stays, since it records when the loan was last read.
         if let Some(text) = self
             .loans
             .with(number, |lent| std::mem::take(&mut lent.text))
         {
-            // Giving back hundreds of megabytes takes the kernel a while.
+            // Freeing hundreds of megabytes is slow, so it happens on another thread.
             self.core.env.drop_aside(text);
         }
     }
 
-    /// Forgets loans that nobody reads. To be called now and then.
+    /// Drops the loans that peers have stopped fetching. Call it periodically.
     pub fn forget_idle(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|Lent { region, text }, idle| {
-            // Its receiver may be waiting in line.
+            // The receiver may be queued behind other large work in the region.
             let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
             if text.is_empty() {
                 return idle < timeout;
@@ -176,7 +178,7 @@ impl Transfers {
         (self.core.env.call(peer, &lent), Some(loan))
     }
 
-    /// Replaces the open pieces of texts by loans, or by their bytes for a peer that cannot fetch any.
+    /// Replaces large values with handles that the peer fetches, or with their bytes if the peer cannot fetch.
     pub(in crate::replication) fn lend_texts<'a>(
         &self,
         peer: NodeId,
@@ -198,14 +200,15 @@ impl Transfers {
         texts.try_for_each(|text| text.replace_pieces(&mut lend))
     }
 
-    /// The number is random, so that a peer that asks for a loan from before a restart does not get another one.
+    /// Registers a value for a peer to fetch. The id is random, so that a request from before a restart cannot match another
+    /// value.
     fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
         let (number, len) = (self.core.env.random(), text.len());
         let is_lent = self.loans.insert(number, Lent { text, region });
         is_lent.then_some(Loan { number, len })
     }
 
-    /// Counts bytes as in flight that were encoded here.
+    /// Charges an encoded buffer to the memory budget until the buffer is dropped.
     fn counted(&self, bytes: Bytes) -> Bytes {
         let budget = self.core.replica.pages().budget();
         budget.force(bytes.len()).attach(bytes)
@@ -215,7 +218,7 @@ impl Transfers {
         self.core.replica.pages().sizes().message
     }
 
-    /// Whether large things are lent to a peer. Fetching them may be refused once either node has been removed.
+    /// Whether a peer can fetch large data from this node in parts. Fetching may be refused once either node has been removed.
     pub fn lends_to(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)
@@ -223,7 +226,7 @@ impl Transfers {
 }
 
 impl LentCommand<'_> {
-    /// When the peer last fetched a part of it.
+    /// Returns when the peer last fetched a part of the command.
     pub fn last_read(&self) -> Option<Instant> {
         self.transfers.loans.last_used(self.number)
     }

@@ -1,4 +1,4 @@
-//! The read leases that this node has given, and the wait for their end.
+//! Tracks the read leases that this node has granted, and waits for them to expire.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::replication::CoordinatorCore;
 pub struct GivenLeases {
     core: Arc<CoordinatorCore>,
     places: Vec<Mutex<Option<GivenLease>>>,
-    /// Leases are not stored, so after a start any node may hold one until then; 0 once that has passed.
+    /// Leases are not persisted, so after a restart any node may hold one until this uptime. 0 once it has passed.
     forgotten_until_ms: AtomicU64,
     is_on: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct GivenLease {
-    /// Not always the node that its term names: a founder coordinates before any term was claimed.
+    /// May differ from `term.node`, because a cluster's first node coordinates before any term is claimed.
     holder: NodeId,
     term: Term,
     until_ms: u64,
@@ -49,12 +49,12 @@ impl GivenLeases {
         })
     }
 
-    /// Says whether leases are given from now on.
+    /// Enables or disables the granting of leases.
     pub fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// Gives `holder` leases under those of its terms that are the latest.
+    /// Grants `holder` a lease on each partition for which its term is the latest.
     pub fn give(&self, holder: NodeId, terms: &[(Partition, Term)]) -> Leased {
         let ms = length_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
@@ -70,7 +70,8 @@ impl GivenLeases {
         let (Some(place), Ok(_)) = (self.place(partition), terms.adopt(partition, term)) else {
             return false;
         };
-        // Terms and layouts move on first, and look here then: so they see this lease, or it sees them.
+        // A term or layout change is published before it checks the leases under this lock. So either it sees this lease, or the
+        // check below sees the change.
         let mut place = place.lock();
         let (view, now_ms) = (self.core.view.load(), self.core.env.uptime_ms());
         let is_taken = place.is_some_and(|it| it.holder != holder && it.until_ms > now_ms);
@@ -86,13 +87,13 @@ impl GivenLeases {
         gives
     }
 
-    /// Whether a lease forbids to grant `term`, or to acknowledge a write under it. Ask after the term was adopted.
+    /// Returns whether a lease forbids granting `term` or acknowledging a write under it. Call after adopting the term.
     pub fn forbids(&self, partition: Partition, term: Term) -> bool {
         self.forgotten_for().is_some() || self.against(partition, term).is_some()
     }
 
-    /// Whether leases of this node's former life may still last. It should not begin to coordinate meanwhile: its claims
-    /// would depose others at once, and let it write only later.
+    /// Returns whether leases granted before a restart may still be valid. The node should not start coordinating meanwhile: it
+    /// would depose other coordinators before it could write.
     pub fn may_have_forgotten(&self) -> bool {
         self.forgotten_for().is_some()
     }
@@ -104,7 +105,7 @@ impl GivenLeases {
         }
     }
 
-    /// Whether any lease may still last.
+    /// Returns whether any granted lease may still be valid.
     pub fn any_lasts(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
@@ -112,7 +113,7 @@ impl GivenLeases {
         self.forgotten_for().is_some() || self.places.iter().any(lasts)
     }
 
-    /// Waits until no lease forbids these terms. A holder that answers gives its leases up at once.
+    /// Waits until no lease conflicts with these terms. Reachable holders release their leases immediately.
     pub async fn outlast(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {
@@ -134,7 +135,7 @@ impl GivenLeases {
         }
     }
 
-    /// Tells a holder of later terms: once it knows one, its lease is of no use to it.
+    /// Revokes leases by sending the later terms to their holder. Waits for expiry if the holder does not respond.
     async fn recall(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
         let left = || {
             let leases = terms.iter().filter_map(|it| self.against(it.0, it.1));
@@ -156,7 +157,7 @@ impl GivenLeases {
         }
     }
 
-    /// The lease that another node holds under an earlier term, while it lasts.
+    /// Returns the unexpired lease that another node holds under an earlier term, if any.
     fn against(&self, partition: Partition, term: Term) -> Option<GivenLease> {
         let lease = (*self.place(partition)?.lock())?;
         let is_against = lease.holder != term.node && lease.term < term;

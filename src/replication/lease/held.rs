@@ -1,7 +1,7 @@
 //! The read leases that this node holds.
 //!
-//! An owner that has lost its disk gets its rows back, but not its terms: it would give a lease to a coordinator that was
-//! deposed long ago. So an owner is asked only for partitions that were pulled from it in its present life and layout.
+//! An owner that has lost its disk may have forgotten terms, and could grant a lease to a deposed coordinator. So a lease is
+//! requested only for partitions that were synced from that owner since its last start and under the current layout.
 
 mod confirm;
 
@@ -26,7 +26,7 @@ pub struct HeldLeases {
     core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
-    /// Counts the views that voided leases.
+    /// The number of view changes that have invalidated leases.
     voided: AtomicU64,
     /// When a read last needed a lease, and when one last asked for a renewal.
     wanted_ms: AtomicU64,
@@ -35,7 +35,7 @@ pub struct HeldLeases {
     is_on: AtomicBool,
 }
 
-/// An owner that the partition was pulled from, and its latest lease.
+/// An owner from which this node has synced the partition, and the last lease that it granted.
 #[derive(Debug, Clone, Copy)]
 struct Lessor {
     node: NodeId,
@@ -43,7 +43,7 @@ struct Lessor {
     until_ms: u64,
 }
 
-/// Taken before a question to a peer. Its answer counts only if no leases were voided since.
+/// The invalidation count before a request to a peer. The response is ignored if leases were invalidated meanwhile.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseMark(u64);
 
@@ -75,29 +75,28 @@ impl HeldLeases {
         })
     }
 
-    /// Says whether leases are asked for and used from now on.
+    /// Enables or disables requesting and using leases.
     pub fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// See [`HeldLeases::set_on`].
     pub fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Whether a read of `replicas` may be answered without a question. Has leases renewed if they run low.
+    /// Returns whether leases allow a local read in place of a read of `replicas` replicas. Triggers renewal if they expire soon.
     pub(in crate::replication) fn cover_read(
         &self,
         view: &ClusterView,
         region: Region,
         replicas: usize,
     ) -> bool {
-        // A client that asks for more replicas than it takes wants to see writes that fewer have acknowledged.
+        // A client that sets R above N − W + 1 wants to see writes with fewer than W acknowledgements, which leases do not cover.
         let most = to_meet_all(view.ring.owner_count(region), self.write_of(region));
         (2..=most).contains(&replicas) && self.hold_and_renew(view, region)
     }
 
-    /// Whether enough leases on a region hold at this moment. Has them renewed if they run low.
+    /// Returns whether this node holds enough valid leases on a region. Triggers renewal if they expire soon.
     #[inline]
     pub(in crate::replication) fn hold_and_renew(
         &self,
@@ -121,12 +120,12 @@ impl HeldLeases {
         now_ms < until_ms
     }
 
-    /// Whether enough leases on a region hold at this moment.
+    /// Returns whether this node holds enough valid leases on a region.
     pub fn hold(&self, region: Region) -> bool {
         self.core.env.uptime_ms() < self.until_ms(&self.core.view.load(), region)
     }
 
-    /// The owners whose leases on a region hold at this moment.
+    /// Returns the owners from which this node holds a valid lease on a region.
     pub(in crate::replication) fn lessors(&self, region: Region) -> Vec<NodeId> {
         let now_ms = self.core.env.uptime_ms();
         let leases = self.leases(&self.core.view.load(), region).into_iter();
@@ -134,9 +133,10 @@ impl HeldLeases {
         holding.map(|it| it.node).collect()
     }
 
-    /// Until when enough leases hold. With this node their owners must meet each quorum of a write, and each of a claim.
+    /// Returns the uptime until which enough leases are valid. Their grantors plus this node must intersect every write quorum
+    /// and every quorum that grants a term.
     fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
-        // It may lack the rows of a step that has committed.
+        // After a storage failure, this node may lack the rows of a committed step.
         if self.core.replica.committer().has_failed() {
             return 0;
         }
@@ -154,7 +154,7 @@ impl HeldLeases {
         leases.get(needed - 1).map_or(0, |it| it.until_ms)
     }
 
-    /// The leases of a region's owners under the term that makes this node authoritative there.
+    /// Returns the leases that the region's owners granted for this node's current term, if it is authoritative.
     fn leases(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
         let term = self.terms.authoritative_in(view, region);
         let owners = view.ring.owners_of(region);
@@ -174,7 +174,7 @@ impl HeldLeases {
         self.urge.notified().await;
     }
 
-    /// What a ping to `peer` is to ask for: nothing unless there were reads lately.
+    /// Builds the lease request for a ping to `peer`. It is empty unless there were recent reads.
     pub fn request(&self, peer: NodeId) -> LeaseRequest {
         let (mark, asked_ms) = (self.mark(), self.core.env.uptime_ms());
         let (view, wanted_ms) = (self.core.view.load(), &self.wanted_ms);
@@ -197,9 +197,9 @@ impl HeldLeases {
         }
     }
 
-    /// Takes the leases that a peer has given.
+    /// Records the leases that a peer has granted.
     pub fn take(&self, asked: &LeaseRequest, leased: &Leased) {
-        // Each clock is read to a millisecond.
+        // Allow 1/16 for clock drift, and 1 ms for the resolution of each node's clock.
         let ms = (leased.ms - leased.ms / 16).saturating_sub(2);
         let until_ms = asked.asked_ms.saturating_add(ms);
         for partition in &leased.partitions {
@@ -215,12 +215,12 @@ impl HeldLeases {
         }
     }
 
-    /// See [`LeaseMark`].
     pub fn mark(&self) -> LeaseMark {
         LeaseMark(self.voided.load(Ordering::SeqCst))
     }
 
-    /// These partitions were pulled from a peer that counts, beginning at `mark`.
+    /// Records that these partitions were synced from a voting peer, which may then be asked for leases. `mark` was taken before
+    /// the sync.
     pub fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
         for partition in partitions {
             self.unless_voided(*partition, mark, |lessors| {
@@ -235,7 +235,7 @@ impl HeldLeases {
         }
     }
 
-    /// Gives up the leases of nodes that may have forgotten something, and all leases when owners change.
+    /// Drops the leases from nodes that may have lost state, and all leases when the layout changes.
     pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
         let incarnation = |view: &ClusterView, node| {
             let standing = view.nodes.get(&node);

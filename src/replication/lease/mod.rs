@@ -3,11 +3,11 @@
 //! An owner that gives a lease on a partition promises that, until it ends, it grants no other node's term and acknowledges
 //! no other node's write there. So an authoritative coordinator with leases from enough owners has every acknowledged write.
 //!
-//! Leases are asked for with pings, while there are reads. They are short, since the successor of a coordinator that has
-//! failed has to wait them out; so a busy reader pings more often than failure detection needs.
+//! Pings carry the lease requests while there are reads. Leases are short, because a failed coordinator's successor must wait for
+//! them to expire. A node with many reads therefore pings more often than failure detection needs.
 //!
-//! Each side measures on its own clock, which runs on while the process or its machine stands still. The holder counts from
-//! before it asked, and gives up a sixteenth: two clocks may differ in pace by 5 %, and in what they show by anything.
+//! Each side measures a lease on its own clock, which keeps running while the process or machine is suspended. The holder counts
+//! from before its request and subtracts a sixteenth. This tolerates 5 % of clock drift and any clock offset.
 
 mod given;
 mod held;
@@ -17,10 +17,10 @@ use std::time::Duration;
 pub use self::given::GivenLeases;
 pub use self::held::{HeldLeases, LeaseMark, LeaseRequest};
 
-/// The longest lease. Longer ones would save few pings, and hold up each start and each takeover.
+/// The maximum lease duration. Longer leases would save few pings, and delay every restart and takeover.
 const LONGEST_MS: u64 = 250;
 
-/// How long a lease lasts. A takeover that waits it out still has most of its `timeout`.
+/// Returns the lease duration. It is short enough that a takeover has most of `timeout` left after waiting for expiry.
 fn length_ms(timeout: Duration) -> u64 {
     LONGEST_MS.min(timeout.as_millis() as u64 / 4)
 }

@@ -1,5 +1,5 @@
-//! FLUSHDB and FLUSHALL: [one step](flush) as far as that is possible. Each other region is cleared by its coordinator, and
-//! acknowledged as an unfenced write is.
+//! `FLUSHDB` and `FLUSHALL`. Regions are cleared in [one step](flush) where possible. Each remaining region is cleared by its
+//! coordinator as an unfenced write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::replication::{Coordinator, CoordinatorCore, Finished};
 use crate::resp::Reply;
 use crate::storage::Ticket;
 
-/// The clear of a region on its way to the replicas, with what it takes to send it again.
+/// A region's range tombstone that is being replicated, with the state needed to resend it.
 struct Clearing {
     delta: Delta,
     under: Under,
@@ -29,10 +29,10 @@ struct Clearing {
     fan_out: Box<FanOut>,
 }
 
-/// The [dots](Delta::dot_of_clear) of clears.
+/// The [dots](Delta::dot_of_clear) of range tombstones.
 type ClearDots = Vec<(Region, Dot)>;
 
-/// The answer of a node that was asked to clear.
+/// The pending response to a `Request::Clear`.
 type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
 
 /// Empties regions at their coordinators.
@@ -92,7 +92,7 @@ impl Clearer<'_> {
         })
     }
 
-    /// Asks another node to clear regions; the request leaves at once.
+    /// Asks another node to clear regions. The request is sent before the future is polled.
     fn clear_at(self, node: NodeId, regions: Vec<Region>, until_ms: Option<u64>) -> ClearAnswer {
         let until_ms = self
             .coordinator
@@ -114,7 +114,7 @@ impl Clearer<'_> {
         .boxed()
     }
 
-    /// Clears regions as their coordinator. Until `until_ms` another node may still begin in its place.
+    /// Clears regions as their coordinator. Until `until_ms`, regions may be passed on to a new coordinator.
     pub async fn clear_here(
         self,
         regions: &[Region],
@@ -154,7 +154,7 @@ impl Clearer<'_> {
             );
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
             let whole = match self.coordinator.syncs.claim_and_catch_up(&left).await {
-                // It may have taken others for dead for a moment, and have much to pull since.
+                // This node may have briefly considered its peers down, and have much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
                     self.coordinator.terms.step_back(tried).await;
                     continue;
@@ -173,13 +173,13 @@ impl Clearer<'_> {
                 return Err(SweepError::Rival);
             }
         }
-        // A client that waits in a group that is gone is told so.
+        // Wake the clients that are blocked on a deleted consumer group.
         self.coordinator.waiters.repair_queues().await;
         Ok(dots)
     }
 
-    /// Takes out the regions that another node coordinates by now, and asks that node: each claim of this one would depose
-    /// its writes. Only the holder of the latest term is asked, so that a clear cannot go round in a circle.
+    /// Removes the regions that have a new coordinator from `regions`, and asks that node to clear them, to avoid deposing it.
+    /// Only the holder of the latest term is asked, which prevents forwarding loops.
     fn pass_to_successors(self, regions: &mut Vec<Region>, until_ms: u64) -> Vec<ClearAnswer> {
         let view = self.core.view.load();
         let has_time =
@@ -200,8 +200,8 @@ impl Clearer<'_> {
         successors.into_iter().map(ask).collect()
     }
 
-    /// Clears regions that this node has caught up with, each for its term in `whole`; answers those of which it was
-    /// deposed meanwhile, even if it has claimed them again: a clear hides only what is here.
+    /// Clears each region under the term for which this node has caught up (`whole`). Returns the regions in which it was deposed
+    /// meanwhile, even if it has a new term: a range tombstone covers only locally known writes.
     async fn clear_once(
         self,
         regions: &[Region],
@@ -262,10 +262,10 @@ impl Clearer<'_> {
         Ok(deposed)
     }
 
-    /// Waits until enough replicas have each clear; answers the regions of which this node was deposed.
+    /// Waits until a quorum has stored each range tombstone. Returns the regions in which this node was deposed.
     ///
-    /// A peer that stalls under load loses its link, and with it the answers. So for one timeout after the first failure the
-    /// same clears are sent again, which hides nothing that was written since.
+    /// A peer that stalls under load loses its connection and the pending responses. So the same tombstones are resent for one
+    /// timeout after the first failure. They do not affect later writes.
     async fn await_clears(
         self,
         mut clearing: Vec<Clearing>,
@@ -312,7 +312,7 @@ impl Clearer<'_> {
             if short.is_empty() {
                 return Ok(deposed);
             }
-            // Few and long pauses: each round may leave a hint for every region.
+            // Retry rarely, because each attempt may store a hint for every region.
             sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
             tried += 1;
             for one in &mut short {

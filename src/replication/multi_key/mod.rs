@@ -1,4 +1,4 @@
-//! Commands whose keys lie in several regions: as one step, or scanning or clearing all.
+//! Commands that span regions: multi-key steps, scans and flushes.
 
 mod clear;
 pub mod one_step;

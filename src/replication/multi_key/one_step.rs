@@ -1,7 +1,7 @@
-//! Commands, transactions and scripts as one step over any keys and databases, on a node that is the whole cluster. See
-//! rule 16 (one step). In a cluster they are passed on to [`step`](crate::replication::step).
+//! Runs a command, transaction or script over any keys and databases as one step on a single node. See rule 16 (one step). In a
+//! cluster, the work is passed to [`step`](crate::replication::step).
 //!
-//! What cannot be one step has changed nothing by the time that is known, and its caller says how it runs instead.
+//! Work that cannot be one step is detected before it changes anything, and runs through the caller's fallback.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::replication::trace::{self, Step};
 use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task, WriteCommand};
 
-/// The rows of more keys would leave the processor's cache before they are used.
+/// The maximum number of keys to prefetch. More rows would be evicted from the CPU cache before use.
 const MOST_PREFETCHED: usize = 256;
 
 /// Starts work on several keys as one step.
@@ -43,20 +43,21 @@ impl Coordinator {
 }
 
 impl MultiKey<'_> {
-    /// Whether work on any keys can be one step here. A report is about one partition.
+    /// Returns whether work on arbitrary keys can run as one step. The `REPORT` option rules this out, since it covers only one
+    /// partition.
     pub fn takes_steps(self, quorum: Quorum) -> bool {
         let view = self.core.view.load();
         (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
     }
 
-    /// Starts a task as one step, or `otherwise`.
+    /// Starts a task as one step, or calls `otherwise` if that is impossible.
     pub fn start_step(
         self,
         task: Task,
         mode: ClientMode,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
-        // A change of owners waits for all work that holds an earlier view.
+        // Holding the view delays ownership changes until this work is done.
         let view = self.core.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
@@ -89,7 +90,7 @@ impl MultiKey<'_> {
             return self.start_cluster_step(task.clone(), mode, is_command, otherwise);
         }
         let now = self.core.env.now_ms();
-        // A script notes the keys that it really uses.
+        // Scripts are skipped, because they record each key access as they run.
         for (db, call) in calls.iter().filter(|(_, call)| !script::is(call.spec)) {
             self.core.note_use(*db, call, now);
         }
@@ -161,18 +162,18 @@ impl MultiKey<'_> {
         }))
     }
 
-    /// The regions of the keys that commands name; `None` if a key is too long.
+    /// Returns the regions of the keys that commands name; `None` if a key is too long.
     fn named_regions(self, calls: &[(Db, Call)]) -> Option<BTreeSet<Region>> {
         let keys = calls
             .iter()
             .flat_map(|(db, call)| call.keys().map(move |key| (*db, key)));
-        // A script without keys names the empty one. If that is really used, it is locked then.
+        // A script without keys has the empty key as a placeholder. That key is locked only when it is accessed.
         keys.filter(|(_, key)| !key.is_empty())
             .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.core.region_of(db, key)))
             .collect()
     }
 
-    /// Whether a step would keep its thread waiting: for an export to begin, for a slow script, or for long work.
+    /// Returns whether a step would block its thread on a starting export, a slow script or a long command.
     fn is_held_up(
         self,
         task: &Task,
@@ -191,7 +192,7 @@ impl MultiKey<'_> {
             || regions.iter().any(|region| long_work.holds(*region, keys))
     }
 
-    /// Waits without a thread until a step is no longer held up.
+    /// Waits asynchronously until the step can run without blocking its thread.
     async fn await_regions(
         self,
         task: &Task,
@@ -224,7 +225,7 @@ impl MultiKey<'_> {
                     .evaluator()
                     .view_step(scope, |view| read(&task.call(), view))?;
                 trace::note(Step::Evaluated);
-                // The reply shares its values with the cache, and takes their memory only when it is encoded.
+                // Check the memory here: the reply shares its values with the cache, but encoding will copy them.
                 if HEADROOM.is_limited() {
                     HEADROOM.check(reply.memory())?;
                 }
@@ -248,7 +249,7 @@ impl MultiKey<'_> {
                 .coordinator
                 .evaluator
                 .change(&task.call(), command, draft, &mut noted);
-            // An export may have copied some of its regions before it locked them.
+            // An export may have copied some of the step's regions before the step locked them.
             if self.coordinator.feeds.gate().is_closed() {
                 return Err(Fault::Stopped.into());
             }
@@ -279,8 +280,8 @@ impl MultiKey<'_> {
     }
 }
 
-/// Whether a task has to run in another way. Key by key and page by page a command may fit into memory, and a large `DEL` must
-/// not be refused.
+/// Returns whether a task must use the fallback. A command that exceeds memory as one step may fit key by key, and a large `DEL`
+/// must not be refused.
 fn is_no_step(outcome: CommandOutcome, is_command: bool) -> bool {
     outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
         || is_command && outcome == CommandOutcome::NotDone(Obstacle::NoMemory)

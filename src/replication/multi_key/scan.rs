@@ -1,7 +1,7 @@
-//! What is asked of many partitions: SCAN, KEYS, DBSIZE, RANDOMKEY, and where a key lies.
+//! Commands over many partitions (`SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY`), and the lookup of a key's replicas.
 //!
-//! Each partition is answered for by its coordinator. A scan's cursor is a token, so it needs no state anywhere, and a key
-//! that is there throughout is returned.
+//! Each partition is read at its coordinator. A scan's cursor is a token (a key's hash position), so scans are stateless, and
+//! return every key that exists for the whole scan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,22 +28,22 @@ use crate::replication::{ConnectionWrites, Coordinator, CoordinatorCore, Finishe
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
 
-/// Keys that one step of a scan of everything asks for.
+/// The maximum number of keys requested per page.
 const PAGE: u32 = 10_000;
 
-/// Which partitions a sweep goes over.
+/// Which partitions a keyspace-wide command covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScanScope {
-    /// All: a client in standalone mode asks one node.
+    /// All partitions, because a client in standalone mode asks only one node.
     Everywhere,
-    /// Those of the slots that this node answers for: a client in cluster mode asks each node and adds up.
+    /// Only this node's slots, because a client in cluster mode asks every node and combines the replies.
     OwnSlots,
 }
 
-/// A page of keys, ascending by token, and where to go on.
+/// A page of keys in token order, and the cursor of the next page.
 pub type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
 
-/// Whether a sweep goes over a partition: no partition has slots of two nodes.
+/// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
 pub(in crate::replication) fn is_asked(
     scope: ScanScope,
     view: &ClusterView,
@@ -54,7 +54,7 @@ pub(in crate::replication) fn is_asked(
 }
 
 impl Coordinator {
-    /// Runs what concerns many partitions or nodes. `wrote` is for `WAIT`.
+    /// Runs a command that involves many partitions or nodes. `wrote` lists the connection's writes, for `WAIT`.
     pub async fn sweep(
         self: &Arc<Self>,
         call: ClusterCall,
@@ -105,7 +105,7 @@ impl Coordinator {
             ClusterCall::RandomKey => self.scanner().random_key(scope, db).await,
             ClusterCall::Flush(which) => return self.clearer().flush(scope, which).await,
             ClusterCall::Swap(dbs) => return Box::pin(swap::run(self, &task, dbs)).await,
-            // The task that serves the connection looks and keeps what is seen, or waits.
+            // The connection's task handles these commands itself.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
             }
@@ -193,7 +193,7 @@ impl KeyScanner<'_> {
     ) -> Result<Reply, SweepError> {
         let of = kind.as_deref().map(Kind::named);
         if of == Some(None) {
-            // No key has an unknown type.
+            // An unknown `TYPE` filter matches no key.
             return Ok(Reply::Array(vec![
                 Reply::bulk("0"),
                 Reply::Array(Vec::new()),
@@ -209,7 +209,7 @@ impl KeyScanner<'_> {
         while let Some(token) = from.filter(|_| left > 0) {
             let (keys, next) = self.page(scope, db, token, (left, of)).await?;
             left = left.saturating_sub(keys.len().max(1) as u32);
-            // Empty partitions cost little: pass over them without counting.
+            // Empty partitions are cheap, and do not count against `COUNT`.
             left += u32::from(keys.is_empty());
             found.extend(keys.into_iter().map(|(_, key)| key));
             from = next;
@@ -249,7 +249,7 @@ impl KeyScanner<'_> {
         Ok(Reply::Array(found))
     }
 
-    /// Asks again while a coordinator does not answer, and enough owners are left to replace it.
+    /// Retries `ask` while a coordinator is unresponsive and enough owners remain to replace it.
     async fn across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
         self,
         db: Db,
@@ -286,7 +286,8 @@ impl KeyScanner<'_> {
             .await
     }
 
-    /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.
+    /// Fetches about `count` live keys, optionally of one type, starting at `token`, from the coordinator of that token's
+    /// partition.
     async fn page_once(
         self,
         scope: ScanScope,
@@ -335,7 +336,7 @@ impl KeyScanner<'_> {
         Ok((keys, next.or_else(next_partition)))
     }
 
-    /// [`KeyScanner::page_here`] at any node.
+    /// Runs [`KeyScanner::page_here`] on `node`.
     pub(in crate::replication) async fn page_at(
         self,
         node: NodeId,
@@ -366,7 +367,7 @@ impl KeyScanner<'_> {
         }
     }
 
-    /// A page of visible keys from this node's rows; the next token only within the region.
+    /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the region.
     pub async fn page_here(
         self,
         region: Region,
@@ -375,7 +376,7 @@ impl KeyScanner<'_> {
         of: Option<Kind>,
     ) -> Result<KeyPage, SweepError> {
         let _pinned = self.coordinator.syncs.pin(&[region]);
-        // Leases spare the next pages their question.
+        // Request leases, so that later pages need not confirm the term with peers.
         self.coordinator
             .leases
             .cover_read(&self.core.view.load(), region, 2);
@@ -387,7 +388,7 @@ impl KeyScanner<'_> {
         if self.core.replica.tally(region).keys == 0 {
             return Ok((Vec::new(), None));
         }
-        // A key that was acknowledged must be seen, and scans read the store.
+        // Scans read the store directly, so wait until it has every acknowledged write.
         let replica = self.core.replica.clone();
         self.core.await_stored().await?;
         let scanned = blocking(&*self.core.env, move || {
@@ -452,7 +453,7 @@ impl KeyScanner<'_> {
         }
     }
 
-    /// Tallies of a database, summed over all partitions.
+    /// Returns a database's key statistics, summed over all partitions.
     pub async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
@@ -482,7 +483,7 @@ impl KeyScanner<'_> {
         Ok(sum)
     }
 
-    /// Sum of this node's facts on some regions.
+    /// Returns the local key statistics, summed over `regions`.
     pub async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
         self.core.replica.intake().check_sound()?;
         let _pinned = self.coordinator.syncs.pin(regions);
@@ -499,7 +500,7 @@ impl KeyScanner<'_> {
         }))
     }
 
-    /// The regions of some databases, grouped by coordinator.
+    /// Returns the regions of some databases, grouped by coordinator.
     pub(super) fn by_coordinator(
         self,
         scope: ScanScope,
@@ -525,8 +526,7 @@ impl KeyScanner<'_> {
         Ok(nodes)
     }
 
-    /// Everything about where a key lies: its preference list, which nodes are live, and what each
-    /// owner holds.
+    /// Reports a key's placement: its preference list, which nodes are live, and the versions that each owner holds.
     async fn where_is(self, db: Db, key: &Bytes) -> Reply {
         let region = self.core.region_of(db, key);
         let token = Token::of(key);

@@ -6,7 +6,7 @@ use crate::peer::PeerRefusal;
 use crate::replication::repair::sync::CatchUpError;
 use crate::storage::StoreError;
 
-/// The texts are for the client.
+/// The messages are shown to clients.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum SweepError {
@@ -44,7 +44,7 @@ pub enum SweepError {
 }
 
 impl SweepError {
-    /// Whether the cause may be a coordinator that is being replaced.
+    /// Returns whether the cause may be a coordinator that is being replaced.
     pub(super) fn may_be_failover(&self) -> bool {
         matches!(
             self,
@@ -52,7 +52,7 @@ impl SweepError {
         )
     }
 
-    /// Whether the node may have failed to read its own rows, so that another owner can do better.
+    /// Returns whether the node may have failed to read its own rows, so that another owner can do better.
     pub(super) fn may_be_damage(&self) -> bool {
         matches!(self, SweepError::Fault(_) | SweepError::Refused(_))
     }

@@ -1,8 +1,7 @@
-//! Keyspace events, published by the node that coordinates the change: to the subscribers of all
-//! nodes, as any message is.
+//! Keyspace events. The coordinator of a change publishes them to the subscribers of all nodes.
 //!
-//! A step's events are sent once it has committed, and an unfenced write's when it is in this node's memory. One that is
-//! withdrawn later, because another coordinator wrote beside it, has been told of all the same.
+//! A step's events are published after it commits, and an unfenced write's once it is applied in local memory. So events are also
+//! published for an unfenced write that is later withdrawn because of a conflict.
 
 use std::sync::atomic::Ordering;
 
@@ -23,14 +22,14 @@ pub(in crate::replication) struct Noted {
     pub events: Vec<Event>,
     pub news: Vec<News>,
     pub monitored: ScriptLines,
-    /// How many expired keys the write replaced before the reaper could delete and count them.
+    /// The number of expired keys that the write replaced before background expiry could count them.
     pub expired: usize,
-    /// What it added to the digests of watched keys that it wrote without a change.
+    /// The offsets added to the digests of watched keys that were written without being changed.
     pub offsets: Vec<(Bytes, u128)>,
 }
 
 impl Publisher {
-    /// Deletes the expired keys and fields that a step has met in some regions, and notes their events.
+    /// Deletes the expired keys and fields that a step encountered in the selected regions, and records their events.
     pub(in crate::replication) fn reap_met(
         &self,
         draft: &mut Draft,
@@ -48,7 +47,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Counts and publishes what a change has to tell of.
+    /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
     pub(in crate::replication) fn publish_noted(&self, noted: Noted) {
         if noted.expired > 0 {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
@@ -63,7 +62,6 @@ impl Publisher {
             .for_each(|news| _ = self.publish(news));
     }
 
-    /// Publishes keyspace events.
     pub fn notify(&self, noted: impl IntoIterator<Item = Event>) {
         let classes = self.classes();
         for event in noted.into_iter().filter(|it| classes.has(it.class)) {
@@ -109,7 +107,7 @@ impl Publisher {
             &[name],
             &[&counted(key), b"|", &list],
         );
-        // A subscriber could not tell where such a key ends.
+        // A newline separates key and field in the channel name, so a key with a newline would be ambiguous.
         if !key.contains(&b'\n') {
             for field in fields {
                 publish(
@@ -128,7 +126,7 @@ impl Publisher {
         );
     }
 
-    /// Publishes that a command has written a key, whose work was done by commands between nodes.
+    /// Publishes the keyspace event of a command that wrote `key` through internal commands.
     pub(in crate::replication) fn notify_own(&self, task: &Task, key: &Bytes) {
         if self.classes().any() {
             self.notify([events::own(task.spec, task.db, key)]);
@@ -143,12 +141,10 @@ impl Publisher {
         }
     }
 
-    /// Sets the classes of events to publish.
     pub fn set_classes(&self, classes: Classes) {
         self.classes.store(classes.0, Ordering::Relaxed);
     }
 
-    /// The classes of events that are published.
     pub fn classes(&self) -> Classes {
         Classes(self.classes.load(Ordering::Relaxed))
     }

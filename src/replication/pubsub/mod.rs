@@ -1,4 +1,4 @@
-//! Published messages and keyspace events on their way to the subscribers of all nodes.
+//! Delivers published messages and keyspace events to the subscribers of all nodes.
 
 pub mod events;
 pub mod monitors;
@@ -19,7 +19,7 @@ pub struct Publisher {
     audience: OnceLock<Arc<dyn Audience>>,
     /// The classes of keyspace events that are published.
     classes: AtomicU32,
-    /// The lines of `MONITOR` that are on their way to peers.
+    /// The bytes of `MONITOR` lines that peers have not yet acknowledged.
     unconfirmed_lines: Arc<Budget>,
 }
 

@@ -1,7 +1,7 @@
-//! The lines of `MONITOR` on their way to the nodes that have monitors.
+//! Sends `MONITOR` output to the nodes that have monitoring clients.
 //!
-//! They share the links with replication, and must not crowd it out: long lines are cut, and lines are dropped while too
-//! many are unconfirmed.
+//! The lines share peer connections with replication and must not starve it. So long lines are truncated, and lines are dropped
+//! while too many are unacknowledged.
 
 use std::sync::Arc;
 
@@ -17,17 +17,17 @@ use crate::peer::{Request, Response, ServerRequest};
 
 /// The longest line that is sent to a peer.
 const LONGEST: usize = 64 << 10;
-/// Lines in one request.
+/// The maximum number of lines per request.
 const AT_ONCE: usize = 16;
-/// What a line counts beside its text.
+/// The memory overhead charged per line.
 const LINE_BYTES: usize = 256;
 
-/// The most bytes of lines that a script keeps, and that are unconfirmed.
+/// Returns the byte limit for a script's buffered lines, which is also the limit for unacknowledged lines.
 fn most_bytes() -> usize {
     (HEADROOM.limit() / 64).min(8 << 20)
 }
 
-/// The lines of a script's commands. They wait until it has taken effect, since it may be evaluated more than once.
+/// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
 pub(in crate::replication) struct ScriptLines {
     pub lines: Vec<Bytes>,
@@ -86,8 +86,8 @@ impl Publisher {
         }));
     }
 
-    /// Holds back the answer to a peer with monitors until it has the lines that were sent before. These travel on the other
-    /// connection, so a client's next command could otherwise be shown before the commands of its script.
+    /// Delays the response to a peer with monitors until it has received all earlier `MONITOR` lines. The lines use a separate
+    /// connection, so a client's next command could otherwise appear before the commands of its script.
     pub fn after_lines(
         self: &Arc<Self>,
         peer: NodeId,

@@ -1,9 +1,7 @@
-//! Messages to subscribers: to those of this node at once, to every other node as one peer message each.
+//! Publishes messages: directly to local subscribers, and with one request to each other node.
 //!
-//! A link carries requests in their order and a node takes them in as they arrive, so what one
-//! publisher says arrives in its order, and once. Nothing is sent again and nothing is kept: a
-//! subscriber that is not reached has missed it, as in Redis. It goes to every member, also one
-//! that is taken for dead: a node that still has a link hears it.
+//! Peer connections preserve order, so a publisher's messages arrive in order and at most once. As in Redis, messages are neither
+//! stored nor resent. They are also sent to members considered down, which may still be connected.
 //!
 //! Nodes without subscribers get messages too, so delivery does not depend on the [counts](super::subscriber_counts).
 //! PUBSUB asks all nodes.
@@ -23,32 +21,32 @@ use crate::resp::Reply;
 
 /// The subscribers of this node.
 pub trait Audience: Send + Sync {
-    /// Delivers a message to the subscribers; answers how many they are.
+    /// Delivers a message, and returns the number of receivers.
     fn deliver(&self, news: &News) -> usize;
 
-    /// How many subscribers a message would reach.
+    /// Returns how many subscribers a message would reach.
     fn count(&self, news: &News) -> usize;
 
-    /// Answers what is asked about them.
+    /// Returns the reply to a `PUBSUB` query.
     fn listening(&self, asked: &Listening) -> Reply;
 
-    /// The numbers of subscribers and monitors of all nodes.
+    /// Returns the numbers of subscribers and monitors of all nodes.
     fn subscribers(&self) -> &SubscriberCounts;
 
-    /// The line for a script's command, if any node has monitors.
+    /// Returns the `MONITOR` line for a script's command, if any node has monitors.
     fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes>;
 
-    /// Shows this node's monitors what it has run.
+    /// Sends lines to this node's `MONITOR` clients.
     fn show(&self, lines: &[Bytes]);
 }
 
 impl Publisher {
-    /// Sets this node's subscribers. Once: a node serves one server for as long as it is there.
+    /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
     pub fn set_audience(&self, audience: Arc<dyn Audience>) {
         let _ = self.audience.set(audience);
     }
 
-    /// Sends a message to all nodes' subscribers; answers how many of them this node has. Waits for nobody.
+    /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
     pub fn publish(&self, news: News) -> usize {
         metrics::PUBLISHED.increment();
         let here = self.deliver(&news);
@@ -61,21 +59,21 @@ impl Publisher {
         here
     }
 
-    /// How many subscribers of other nodes a message would reach.
+    /// Returns how many subscribers of other nodes a message would reach.
     pub fn receivers_elsewhere(&self, news: &News) -> usize {
         let view = self.core.view.load();
         let audience = self.audience.get().filter(|_| !view.is_alone());
         audience.map_or(0, |it| it.subscribers().receivers(&view, news))
     }
 
-    /// Lets this node's subscribers have a message.
+    /// Delivers a message to local subscribers, and returns their number.
     pub fn deliver(&self, news: &News) -> usize {
         self.audience
             .get()
             .map_or(0, |audience| audience.deliver(news))
     }
 
-    /// What this node answers about its subscribers.
+    /// Returns the reply to a `PUBSUB` query for this node alone.
     pub fn listening_here(&self, asked: &Listening) -> Reply {
         self.audience
             .get()
@@ -84,8 +82,7 @@ impl Publisher {
             })
     }
 
-    /// What all nodes that are live answer together. One that does not answer in time is left out:
-    /// only subscribers that can be reached now count.
+    /// Combines the replies of all live nodes to a `PUBSUB` query. Nodes that time out are omitted.
     pub(in crate::replication) async fn listening(&self, asked: &Listening) -> Reply {
         let here = self.listening_here(asked);
         let request = Request::Client(ClientRequest::Listening(asked.clone()));
@@ -97,13 +94,13 @@ impl Publisher {
         asked.combine([here].into_iter().chain(answers).collect())
     }
 
-    /// How many subscribers of all nodes a message would reach.
+    /// Returns how many subscribers of all nodes a message would reach.
     pub fn receivers(&self, news: &News) -> usize {
         let here = self.audience.get().map_or(0, |it| it.count(news));
         here.saturating_add(self.receivers_elsewhere(news))
     }
 
-    /// The `MONITOR` line for a script's command, if any node has monitors.
+    /// Returns the `MONITOR` line for a script's command, if any node has monitors.
     pub fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
         self.audience.get()?.line_of_script(db, call)
     }

@@ -1,7 +1,7 @@
 //! How many subscribers and monitors each node has. Every node keeps a copy, so that `PUBLISH` counts the receivers of the
 //! cluster without waiting, also in a script. `SUBSCRIBE` pays for that: its reply waits until the live peers know of it.
 //!
-//! Each peer is sent a numbered series of updates. One that finds a gap says so, and gets a new series with all counts.
+//! Each peer receives a numbered series of updates. A peer that reports a gap gets a new series with all counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::commands::node::pubsub::News;
 use crate::env::Env;
 use crate::peer::{CountUpdate, Request, Response, ServerRequest, Topic};
 
-/// An update ends at this size. Other nodes do not count a pattern that is longer.
+/// The size limit of an update. Longer patterns are not counted on other nodes.
 const UPDATE_BYTES: usize = 64 << 10;
 
 type Counts = BTreeMap<Topic, usize>;
@@ -28,7 +28,7 @@ type Counts = BTreeMap<Topic, usize>;
 pub struct SubscriberCounts {
     own: Mutex<Own>,
     peers: RwLock<BTreeMap<NodeId, Received>>,
-    /// Whether a peer may have monitors: every command asks.
+    /// Whether any peer may have monitors. Cached because every command checks it.
     is_monitored: AtomicBool,
 }
 
@@ -52,7 +52,6 @@ struct Received {
     counts: Counts,
 }
 
-/// The topic of a subscription.
 pub fn topic(kind: Subscription, name: &Bytes) -> Topic {
     match kind {
         Subscription::Pattern => Topic::Pattern { glob: name.clone() },
@@ -95,11 +94,11 @@ impl SubscriberCounts {
         put(&mut own.counts, topic, count.saturating_add_signed(by));
     }
 
-    /// Returns when a peer has all changes up to now, or cannot be reached.
+    /// Sends all pending count changes to a peer. Returns early if it is unreachable.
     pub async fn send(&self, env: &dyn Env, peer: NodeId) {
         loop {
             let (series, is_last, call) = {
-                // Under the lock, updates enter the link in the order of their numbers.
+                // Send under the lock, so that updates are queued in sequence order.
                 let mut own = self.own.lock();
                 let (update, is_last) = own.next_update(env, peer);
                 let series = update.series;
@@ -126,7 +125,7 @@ impl SubscriberCounts {
         known.next = (update.series, update.number + 1);
         for (mut topic, count) in update.counts {
             if let Topic::Pattern { glob } = &mut topic {
-                // Or it would keep the link's read buffer alive.
+                // Copy the pattern, so that it does not keep the connection's read buffer alive.
                 *glob = Bytes::copy_from_slice(glob);
             }
             put(&mut known.counts, topic, count);
@@ -137,7 +136,7 @@ impl SubscriberCounts {
         true
     }
 
-    /// Drops what is kept for peers that have gone. Call it regularly.
+    /// Drops the state of peers that are down or have left. Call regularly.
     pub fn prune(&self, view: &ClusterView) {
         self.own.lock().series.retain(|peer, _| view.is_live(*peer));
         let mut peers = self.peers.write();
@@ -148,7 +147,7 @@ impl SubscriberCounts {
         self.is_monitored.store(is_monitored, Ordering::Relaxed);
     }
 
-    /// How many subscriptions of live peers a message fits.
+    /// Returns how many subscriptions on live peers match a message.
     pub fn receivers(&self, view: &ClusterView, news: &News) -> usize {
         let named = channel(news.shard, &news.channel);
         let fits = |topic: &Topic| {
@@ -166,13 +165,11 @@ impl SubscriberCounts {
         .fold(0, |sum, (_, count)| count.saturating_add(sum))
     }
 
-    /// Whether a peer may have monitors.
     #[inline]
     pub fn is_monitored(&self) -> bool {
         self.is_monitored.load(Ordering::Relaxed)
     }
 
-    /// Whether this peer has monitors.
     pub fn is_monitored_by(&self, peer: NodeId) -> bool {
         let has_monitors = |it: &Received| it.counts.contains_key(&Topic::Commands);
         self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
@@ -180,7 +177,7 @@ impl SubscriberCounts {
 }
 
 impl Own {
-    /// The next update for a peer, and whether nothing is left after it.
+    /// Returns the next update for a peer, and whether nothing is left after it.
     fn next_update(&mut self, env: &dyn Env, peer: NodeId) -> (CountUpdate, bool) {
         let series = self.series.entry(peer).or_insert_with(|| Series {
             id: env.random(),

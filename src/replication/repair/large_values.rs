@@ -19,9 +19,8 @@ use crate::storage::DamagedPart;
 /// Which large values are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueScope {
-    /// All that this node holds.
     All,
-    /// Those that are known to be damaged.
+    /// Only the values known to be damaged.
     Damaged,
 }
 
@@ -44,8 +43,8 @@ impl Coordinator {
 }
 
 impl ValueScrubber<'_> {
-    /// Reads large values as background work, and replaces those that are damaged. Returns what no peer has, which stays in
-    /// the register.
+    /// Verifies large values as background work, and replaces damaged ones. Returns the parts that no peer could supply, which
+    /// stay registered as damaged.
     pub async fn check_values(self, scope: ValueScope) -> Result<BTreeSet<DamagedPart>, Fault> {
         let damage = self.core.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
@@ -70,7 +69,8 @@ impl ValueScrubber<'_> {
                 next = found.next;
             }
         }
-        // Only now, since several rows may name one blob. The others were repaired, overwritten or deleted.
+        // Unregister the parts that were repaired, overwritten or deleted. This must come last, since several rows may share a
+        // blob.
         met.difference(&left).for_each(|part| damage.forget(part));
         Ok(left)
     }
@@ -105,7 +105,7 @@ impl ValueScrubber<'_> {
         Ok(is_intact)
     }
 
-    /// Asks one holder after the other. Returns whether the row is whole again.
+    /// Tries each live owner for an intact copy. Returns whether the row was repaired.
     async fn fetch_copy(self, region: Region, row: &Bytes) -> bool {
         let peers = self.core.view.load().live_holders(region);
         for peer in peers {

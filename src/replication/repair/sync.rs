@@ -1,9 +1,8 @@
-//! Anti-entropy: two replicas make a region equal. The one mechanism that heals everything (see rule 1 (clock join)).
+//! Anti-entropy: synchronizes a region between two replicas, which repairs any missed write (see rule 1 (clock join)).
 //!
-//! This side pulls: it takes the peer's clock and tree as of one moment, compares trees, fetches the rows of leaves that
-//! differ, merges them, and joins that first clock when all of them are merged. The peer pulls from here likewise. A
-//! region whose root and clock are the same on both sides costs one line of one message. Regions that differ are pulled a
-//! few side by side: most of a pull is waiting, for the other side, for disks, and for throttling.
+//! Each node pulls from its peers. It fetches a snapshot of the peer's clock and Merkle tree, compares the trees, merges the rows
+//! of differing leaves, and finally joins the snapshot's clock. An identical region costs one entry in one message. Several
+//! regions are pulled concurrently, because a pull mostly waits for the peer, the disks and the throttle.
 
 mod range_sync;
 
@@ -31,11 +30,10 @@ use crate::replication::{CoordinatorCore, GrantedTerm};
 use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
-/// Partitions whose roots are asked for in one message.
+/// The number of partitions whose Merkle roots one message requests.
 const ROOTS_AT_ONCE: usize = 64;
 
-/// Regions that are pulled from one peer side by side: a repair takes fewer, to leave threads for
-/// commands.
+/// Returns how many regions are pulled from one peer concurrently. Repairs use fewer, to leave threads for commands.
 const fn side_by_side(work: Work) -> usize {
     match work {
         Work::Repair => 4,
@@ -43,7 +41,7 @@ const fn side_by_side(work: Work) -> usize {
     }
 }
 
-/// Why this node cannot speak for whole regions yet.
+/// Why this node could not catch up on the acknowledged writes of whole regions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CatchUpError {
     /// The quorum needs more replicas than could be pulled from.
@@ -54,25 +52,24 @@ pub enum CatchUpError {
     TooMuch,
 }
 
-/// What pulling from a peer brought.
+/// The result of pulling partitions from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    /// The rows and bytes received.
     pub brought: Brought,
-    /// The peer counts in quorums: it held all that it ever acknowledged.
+    /// Whether the peer counts in quorums, that is, has lost no acknowledged write.
     pub votes: bool,
-    /// Partitions of which everything was pulled.
+    /// The partitions that were pulled completely.
     pub partitions: Vec<Partition>,
     /// Why the pull ended before the remaining partitions were done.
     pub ended: Option<SyncError>,
 }
 
-/// What came of a sync.
+/// The amount of data that a sync transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Brought {
-    /// Rows that changed here.
+    /// The number of local rows changed.
     pub rows: u64,
-    /// Bytes of rows that were sent.
+    /// The bytes of rows received.
     pub bytes: u64,
 }
 
@@ -83,7 +80,7 @@ impl AddAssign for Brought {
     }
 }
 
-/// Why a sync ended early. Nothing is lost: it is begun again.
+/// Why a sync ended early. It is safe to retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
     /// The peer does not answer.
@@ -92,7 +89,7 @@ pub enum SyncError {
     /// The region was dropped or rolled back on one side meanwhile.
     #[error("the region changed its incarnation")]
     Changed,
-    /// Not all rows had come.
+    /// Verification found rows that had not arrived.
     #[error("rows were missed")]
     Missed,
     /// This node's rows could not be read or changed.
@@ -132,9 +129,8 @@ impl Syncs {
         }
     }
 
-    /// Pins those of `regions` that this node does not own, so that fetched rows stay until a
-    /// command is evaluated. It gives back what it does not own whenever it does not take itself
-    /// for the coordinator, and may be asked as one all the same.
+    /// Pins those `regions` that this node does not own, so that fetched rows stay until a command is evaluated. Otherwise
+    /// handoff could drop them, since a node may be asked to coordinate without considering itself the coordinator.
     pub(in crate::replication) fn pin(&self, regions: &[Region]) -> Vec<Pinned> {
         let view = self.core.view.load();
         let foreign = regions
@@ -204,7 +200,8 @@ impl Syncs {
         Ok(())
     }
 
-    /// Whether this node now has all that a replica has. Clocks tell that: a stand-in's digest always differs.
+    /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. Compares clocks,
+    /// because a stand-in's digest always differs.
     async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
             let Ok(Response::Snapshot(theirs)) = self
@@ -224,11 +221,11 @@ impl Syncs {
             .unwrap_or(false)
     }
 
-    /// Prepares a clear: like [`Syncs::catch_up`], but claims a term before it pulls, or the clear would leave what another
+    /// Prepares a flush. Like [`Syncs::catch_up`], but claims a term first, or the flush would miss writes that another
     /// coordinator acknowledges meanwhile.
     ///
-    /// Returns the term for which each region is whole, where there is one. The node may hold a later term by then,
-    /// for which it has pulled nothing.
+    /// Returns the term for which each region is caught up, if any. By then the node may hold a later term, for which it has
+    /// pulled nothing.
     pub async fn claim_and_catch_up(
         &self,
         regions: &[Region],
@@ -247,7 +244,7 @@ impl Syncs {
         Ok(whole.into_iter().collect())
     }
 
-    /// The regions in which this node is authoritative, with their terms; and the others.
+    /// Splits `regions` into those where this node is authoritative (with their terms) and the rest.
     fn by_authority(&self, regions: &[Region]) -> (Vec<(Region, Term)>, Vec<Region>) {
         let view = self.core.view.load();
         let (mut whole, mut lacking) = (Vec::new(), Vec::new());
@@ -260,8 +257,8 @@ impl Syncs {
         (whole, lacking)
     }
 
-    /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the terms for which enough was pulled. Too
-    /// few answers are an error only if one of the command's `regions` is strict, and give none otherwise.
+    /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the claimed terms. If too few peers respond, fails
+    /// if any of `regions` is strict, and returns `None` otherwise.
     async fn pull_after<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
         &self,
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
@@ -295,8 +292,8 @@ impl Syncs {
         }
     }
 
-    /// Pulls from the owners that granted the term, or else from all replica slots; says whether
-    /// they were enough everywhere, also of `asked`, which this node may not own.
+    /// Pulls from all replicas. Returns whether enough responded for every partition and for the regions in `asked`, which this
+    /// node may not own. Where a term was claimed, only its grantors count.
     async fn pull_from_enough(
         &self,
         partitions: &[Partition],
@@ -349,13 +346,12 @@ impl Syncs {
         partitions.iter().all(owned) && asked.iter().all(enough)
     }
 
-    /// Pulls from `peer` whatever differs in what this node holds of these partitions.
+    /// Pulls the differing rows from `peer`, for the regions of these partitions that this node owns or is about to own.
     pub async fn sync_with(&self, peer: NodeId, partitions: &[Partition], work: Work) -> Pulled {
         self.sync_also(peer, partitions, &[], work).await
     }
 
-    /// Pulls what differs in these partitions, including the regions in `also`, which this node
-    /// holds for others.
+    /// Like `sync_with`, but includes the regions in `also` even if this node does not own them.
     async fn sync_also(
         &self,
         peer: NodeId,
@@ -552,7 +548,7 @@ impl Syncs {
         Err(SyncError::Missed)
     }
 
-    /// Takes over what a peer knows of a row and this node does not.
+    /// Merges a peer's state of one row into the local row.
     pub async fn compare_row(
         &self,
         peer: NodeId,
@@ -577,7 +573,8 @@ impl Syncs {
         Ok(())
     }
 
-    /// What a peer has of a row beside `dots`, and which of those it has superseded. Large texts in it are lent.
+    /// Fetches a peer's versions of a row that are not in `dots`, and which of `dots` it has superseded. Large values come as
+    /// references, to be fetched separately.
     pub async fn ask_row(
         &self,
         peer: NodeId,
@@ -596,7 +593,7 @@ impl Syncs {
         }
     }
 
-    /// Answers as well which leaves were not the same, with their hashes at the peer.
+    /// Merges the rows of all differing Merkle leaves. Also returns those leaves with the peer's hashes.
     async fn merge_differing(
         &self,
         peer: NodeId,
@@ -625,7 +622,7 @@ impl Syncs {
             Response::Leaves(hashes) => hashes,
             _ => return Err(SyncError::Away),
         };
-        // Rows of this side are listed from the store: what is in memory now must be there.
+        // Local rows are listed from the store, so pending commits must reach it first.
         self.core.await_stored().await.map_err(store_fault)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
@@ -657,8 +654,7 @@ impl Syncs {
         Ok((brought, differing))
     }
 
-    /// Takes over what a peer has of the keys of these head rows, and whatever lies beside them: a command waits for it.
-    /// Nothing is joined.
+    /// Merges a peer's rows of these keys, including their elements, for a waiting command. Does not join clocks.
     pub(in crate::replication) async fn level(
         &self,
         peer: NodeId,

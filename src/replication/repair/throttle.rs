@@ -1,6 +1,6 @@
-//! Throttling of background work (paper §6.5): a slice of bytes a second that shrinks as the foreground's 99th percentile
-//! approaches its limit and grows while there is room. [`Controller`] decides, from what it is given; [`Throttle`] is
-//! the gate at which background work waits, and counts how long commands of clients took.
+//! Throttles background work (Dynamo paper, §6.5). Its rate in bytes per second, the **slice**, shrinks as the p99 latency of
+//! client commands nears a limit, and grows otherwise. [`Controller`] computes the rate; [`Throttle`] enforces it and collects
+//! the latencies.
 //!
 //! The limit is twice the baseline ("calm"): the percentile while no background work runs. It is
 //! measured in idle times, and in brief pauses of long-running work ("listening"). The baseline
@@ -12,9 +12,9 @@
 //! also gets a quarter of the processors regardless of the limit: on an idle machine, commands are
 //! so fast that any load doubles their latency.
 //!
-//! The slice changes in proportion to the headroom, which converges where halving and adding oscillates. The baseline
-//! is a recent median because a pooled one would take an earlier bulk load for normal. Both ends of a sync ask for
-//! throttling, since either may have the clients.
+//! The rate changes in proportion to the distance from the latency limit, which converges where AIMD would oscillate. The
+//! baseline is a recent median, because pooled samples would treat an earlier bulk load as normal. Both ends of a sync throttle
+//! it, since either may be serving clients.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,12 +28,12 @@ use crate::base::lanes::Lanes;
 use crate::base::latency::{BucketCounts, DecayingWindow, Latencies};
 use crate::replica::ROW_COST;
 
-/// How often the slice is decided anew.
+/// How often the background rate is recomputed.
 pub const INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a row costs that is only read and hashed, to be compared.
+/// The cost, in bytes, of a row that is only read and hashed for comparison.
 const READ_COST: usize = 16;
-/// The slice that background work begins with, and the largest, in bytes a second.
+/// The initial and maximum background rates, in bytes per second.
 const START: u64 = 4 << 20;
 const MOST: u64 = 1 << 30;
 /// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
@@ -43,65 +43,65 @@ const CATCH_UP: u64 = 16 << 20;
 const AHEAD: Duration = Duration::from_secs(1);
 /// The largest burst, as time at the current rate.
 const BURST: Duration = Duration::from_millis(20);
-/// A page of rows costs the slice divided by this, within bounds. Commands wait while a page is
-/// merged, but small pages spend most of their time on messages.
+/// The size of a page of rows is the rate divided by this, clamped to `PAGE`. Large pages block commands while they are merged;
+/// small ones waste time on messages.
 const PAGES_PER_S: u64 = 64;
 const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 
 /// How many latency samples are considered: enough for a meaningful percentile.
 const SAMPLE: f32 = 300.0;
-/// With fewer than this, nothing is known of the foreground.
+/// The minimum number of samples for a latency estimate.
 const TOO_FEW: f32 = 10.0;
-/// What old times weigh at most after another interval, however few new ones there are.
+/// The largest fraction of their weight that old samples keep per interval.
 const KEEP: f32 = 0.9;
 const PERCENTILE: f32 = 0.99;
 
 /// A measurement of the baseline ends after this many samples, or this many intervals.
 const MEASURE: f32 = 150.0;
 const MEASURE_INTERVALS: u32 = 25;
-/// How many measurements are remembered: the one in the middle is believed.
+/// The baseline is the median of this many measurements.
 const MEASUREMENTS: usize = 11;
 
 /// The latency limit, as a multiple of the baseline.
 const LIMIT: u32 = 2;
-/// A derived limit is not below this: nobody waits for less.
+/// The minimum for a derived latency limit. Clients do not notice shorter delays.
 const LEAST_LIMIT: Duration = Duration::from_millis(1);
-/// The part of the limit that the foreground is to keep free.
+/// The controller aims for a latency this fraction below the limit.
 const MARGIN: f64 = 0.3;
-/// By how much the slice changes in one decision, at most.
+/// The smallest and largest factor by which the rate changes per interval.
 const CHANGE: (f64, f64) = (0.5, 1.25);
-/// The part of the processors that background work has while clients do not suffer.
+/// The CPU share guaranteed to background work, unless client latency exceeds `SUFFERING`.
 const SHARE: f64 = 0.25;
-/// Clients suffer when their percentile exceeds both this duration and this multiple of the
+/// Background work loses its guaranteed CPU share when the p99 latency exceeds both this duration and this multiple of the
 /// baseline.
 const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
 /// Seconds of work over which a processor's throughput is estimated.
 const PACED: f64 = 1.0;
 
-/// The largest factor by which one measurement raises the baseline: when idle, and when listening.
+/// The largest factor by which one measurement raises the baseline: when idle, and during a measurement pause.
 const RISE: (f64, f64) = (1.05, 1.02);
 
-/// Intervals without work before what is measured is calm.
+/// The number of intervals without background work before latencies count toward the baseline.
 const SETTLE: u32 = 1;
-/// Intervals of work before it is held back to listen, when it has begun and later; and for how long.
+/// The intervals of work between pauses to measure the baseline, initially and later. `LISTEN` is the length of a pause.
 const WORK: (u32, u32) = (5, 25);
 const LISTEN: u32 = SETTLE + 2;
-/// After this many pauses to listen, work switches to the longer period between them.
+/// After this many measurement pauses, the longer period in `WORK` applies.
 const BEGINNER: u32 = 6;
-/// Idle intervals after which work begins anew at [`START`].
+/// The number of idle intervals after which the rate falls back to [`START`].
 const STALE: u32 = 25;
 
-/// What background work is for.
+/// The priority class of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// Nobody waits for it: repairs, hints, clean-ups.
+    /// Work that no command waits for: repairs, hint delivery and cleanup.
     Repair,
-    /// Commands wait for it, or cost more until it is done: a coordinator pulls what it may have missed.
+    /// A coordinator pulls writes that it may have missed. Commands wait or are slower until it finishes.
     CatchUp,
 }
 
 impl Work {
-    /// The kind of work that a request's `catch_up` flag names.
+    /// Returns the kind of work that a request's `catch_up` flag names.
     pub fn of(catch_up: bool) -> Work {
         if catch_up {
             Work::CatchUp
@@ -111,18 +111,16 @@ impl Work {
     }
 }
 
-/// The settings of the throttle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
-    /// Whether background work is held back at all.
+    /// Whether throttling is enabled.
     pub throttle: bool,
-    /// The limit of the foreground's percentile; none to derive it.
+    /// The limit for the clients' p99 latency; `None` derives it from the baseline.
     pub limit: Option<Duration>,
-    /// The least slice, in bytes a second.
+    /// The minimum background rate, in bytes per second.
     pub floor: u64,
-    /// What the rows of one message may cost at most, in bytes.
+    /// The maximum cost of the rows in one message, in bytes.
     pub page: u64,
-    /// How many processors there are.
     pub processors: usize,
 }
 
@@ -138,25 +136,24 @@ impl Default for Rules {
     }
 }
 
-/// Why the slice is what it is.
+/// The reason for the current background rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThrottleReason {
     /// No background work is waiting.
     Idle,
-    /// There is room.
+    /// Client latency allows a higher rate.
     Growing,
-    /// The foreground is near its limit, or over it.
+    /// Client latency is near or above its limit.
     Latency,
-    /// The slice is at its floor, or at the share that is guaranteed while clients do not suffer.
+    /// The rate is at its configured minimum, or at the guaranteed CPU share.
     Floor,
-    /// Held back to see how fast the foreground is without.
+    /// Background work is paused to measure the baseline latency.
     Listening,
     /// The throttle is turned off.
     Unlimited,
 }
 
 impl ThrottleReason {
-    /// Every reason.
     pub const ALL: [ThrottleReason; 6] = [
         ThrottleReason::Idle,
         ThrottleReason::Growing,
@@ -166,7 +163,6 @@ impl ThrottleReason {
         ThrottleReason::Unlimited,
     ];
 
-    /// In one word.
     pub const fn name(self) -> &'static str {
         match self {
             ThrottleReason::Idle => "idle",
@@ -179,42 +175,40 @@ impl ThrottleReason {
     }
 }
 
-/// What background work may take now, and why.
+/// The current rate limit for background work, and the measurements behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slice {
-    /// Bytes a second.
     pub bytes_per_s: u64,
-    /// Why.
     pub reason: ThrottleReason,
-    /// The foreground's 99th percentile lately; none if there is too little of it.
+    /// The recent p99 latency of client commands; `None` with too few samples.
     pub foreground: Option<Duration>,
-    /// The foreground's 99th percentile without background work; none if that is not known yet.
+    /// The p99 latency without background work (the baseline); `None` if not yet measured.
     pub calm: Option<Duration>,
-    /// What it is not to exceed; none if that is not known yet.
+    /// The p99 latency limit; `None` if not yet known.
     pub limit: Option<Duration>,
 }
 
-/// Decides on the slice. It is told what happened in each interval and reads no clock.
+/// Computes the background rate from each interval's measurements. Reads no clock.
 #[derive(Debug)]
 pub struct Controller {
     rules: Rules,
     slice: f64,
     reason: ThrottleReason,
-    /// The latest times of the foreground.
+    /// Recent latencies of client commands.
     lately: DecayingWindow,
-    /// The baseline of the percentile.
+    /// The baseline p99 latency.
     calm: Calm,
-    /// Intervals in a row that saw no work.
+    /// The number of consecutive intervals without background work.
     quiet: u32,
-    /// Intervals of work since the last listening, or intervals that the present one has left.
+    /// The intervals of work since the last measurement pause. `listen` counts those left in the current pause.
     worked: u32,
     listen: u32,
-    /// How often this work has been held back to listen.
+    /// The number of measurement pauses since the work began.
     listened: u32,
     pace: Pace,
 }
 
-/// What one processor moves, as far as it was seen doing so.
+/// The observed throughput of background work on one processor.
 #[derive(Debug, Default)]
 struct Pace {
     bytes: f64,
@@ -229,7 +223,7 @@ impl Pace {
         }
     }
 
-    /// Bytes a second; none where work takes no time, as in a simulation.
+    /// Returns 0 if work takes no time, as in a simulation.
     fn bytes_per_s(&self) -> f64 {
         if self.seconds > 0.0 {
             self.bytes / self.seconds
@@ -239,13 +233,12 @@ impl Pace {
     }
 }
 
-/// What the foreground's percentile is without background work.
+/// Estimates the clients' p99 latency without background work (the baseline).
 #[derive(Debug, Default)]
 struct Calm {
-    /// Times of the measurement that is being made, and of how many intervals.
+    /// The samples of the measurement in progress.
     times: DecayingWindow,
     intervals: u32,
-    /// The latest measurements.
     latest: VecDeque<Duration>,
     believed: Option<Duration>,
 }
@@ -275,7 +268,6 @@ impl Calm {
 }
 
 impl Controller {
-    /// A controller without measurements.
     pub fn new(rules: Rules) -> Controller {
         Controller {
             rules,
@@ -291,13 +283,12 @@ impl Controller {
         }
     }
 
-    /// Follows other rules from now on.
     pub fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
 
-    /// An interval is over: these times of the foreground were seen in it, background work took `used` bytes, and it
-    /// `wanted` any.
+    /// Ends an interval, given its client latencies (`seen`), the bytes that background work `used`, and whether any were
+    /// `wanted`.
     pub fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
         let fresh = self.sample(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
@@ -313,7 +304,7 @@ impl Controller {
         self.reason = self.decide(used, wanted, fresh);
     }
 
-    /// Takes in the foreground's times; answers which part of what is known is new.
+    /// Adds client latencies to the window. Returns the fraction of the window's weight that is new.
     fn sample(&mut self, seen: &BucketCounts) -> f64 {
         let new = seen.total() as f32;
         let old = self.lately.weight();
@@ -346,7 +337,7 @@ impl Controller {
         self.adjust(used, fresh)
     }
 
-    /// Whether the next interval is for listening.
+    /// Decides whether work pauses in the next interval to measure the baseline.
     fn listens(&mut self) -> bool {
         let known = self.lately.weight() >= TOO_FEW;
         if self.listen > 0 {
@@ -364,7 +355,7 @@ impl Controller {
         self.listen > 0
     }
 
-    /// Intervals of work between two times of listening.
+    /// Returns the number of intervals between measurement pauses.
     fn work_intervals(&self) -> u32 {
         if self.listened < BEGINNER {
             WORK.0
@@ -373,7 +364,7 @@ impl Controller {
         }
     }
 
-    /// Whether work begins without anything being known of calm.
+    /// Returns whether work is starting before any baseline was measured.
     fn is_new(&self) -> bool {
         self.calm.believed.is_none() && self.worked == 0 && self.reason != ThrottleReason::Listening
     }
@@ -386,7 +377,7 @@ impl Controller {
             }
             _ => CHANGE.1,
         };
-        // An unused slice does not show that clients could bear a larger one.
+        // Raise the rate only if it was used: otherwise low latency does not show that a higher rate is safe.
         let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
         let grown = if used_up {
             self.slice * CHANGE.1
@@ -412,8 +403,8 @@ impl Controller {
         }
     }
 
-    /// What background work may take although the foreground is near its limit, in bytes a second.
-    /// An operator who sets a limit means it.
+    /// Returns the rate guaranteed to background work even near the latency limit, in bytes per second. An explicitly configured
+    /// limit disables this guarantee.
     fn free(&self) -> f64 {
         let most = SUFFERING
             .0
@@ -440,7 +431,7 @@ impl Controller {
         self.rules.limit.or_else(derived)
     }
 
-    /// What may be taken now.
+    /// Returns the current rate limit.
     pub fn slice(&self) -> Slice {
         let bytes_per_s = match self.reason {
             ThrottleReason::Unlimited => u64::MAX,
@@ -460,7 +451,7 @@ impl Controller {
     }
 }
 
-/// The gate. Pieces are let through in the order in which they were asked for, those of catch-up beside the others.
+/// The rate limiter for background work. Repairs and catch-up each have their own FIFO queue.
 #[derive(Debug)]
 pub struct Throttle {
     foreground: Lanes<Latencies>,
@@ -468,7 +459,7 @@ pub struct Throttle {
     turns: [tokio::sync::Mutex<()>; 2],
     /// Held by the repair that is using a processor.
     permit: tokio::sync::Mutex<()>,
-    /// Background work asked in this interval.
+    /// Whether background work requested any bytes in this interval.
     wanted: AtomicBool,
     throttled_micros: AtomicU64,
 }
@@ -476,7 +467,7 @@ pub struct Throttle {
 #[derive(Debug)]
 struct State {
     controller: Controller,
-    /// Bytes that may be taken; below 0 what was taken ahead.
+    /// The token balance in bytes; negative when overdrawn.
     balance: f64,
     /// The balance of the minimum rate that catch-up is guaranteed.
     catch_up: f64,
@@ -485,7 +476,6 @@ struct State {
 }
 
 impl Throttle {
-    /// An open gate.
     pub fn new(rules: Rules) -> Throttle {
         let state = State {
             controller: Controller::new(rules),
@@ -504,7 +494,6 @@ impl Throttle {
         }
     }
 
-    /// Follows other rules from now on.
     pub fn set_rules(&self, rules: Rules) {
         self.state.lock().controller.set_rules(rules);
     }
@@ -514,8 +503,7 @@ impl Throttle {
         self.foreground.mine().note(took);
     }
 
-    /// Waits until a piece of background work may be done that moves about so many bytes. A piece larger than the slice
-    /// is let through when its turn comes, and whatever comes next waits for longer.
+    /// Waits until background work may transfer about `bytes` bytes. A request may overdraw the balance, which delays later ones.
     pub async fn take(&self, work: Work, bytes: u64) {
         self.wanted.store(true, Ordering::Relaxed);
         let began = Instant::now();
@@ -533,8 +521,7 @@ impl Throttle {
         self.take(work, cost(rows, bytes)).await;
     }
 
-    /// Like [`Throttle::take_rows`], for work that a peer waits for: after `most` the piece goes
-    /// through, and what comes next waits for longer.
+    /// Like [`Throttle::take_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
     pub async fn take_rows_within(&self, work: Work, rows: usize, bytes: usize, most: Duration) {
         if timeout(most, self.take_rows(work, rows, bytes))
             .await
@@ -547,8 +534,8 @@ impl Throttle {
         }
     }
 
-    /// The permit to hold while a page is read, compared or merged. Repairs take it one at a time,
-    /// because a byte rate cannot limit the CPU of pages that are already running.
+    /// Returns the permit to hold while a page is read, compared or merged. Repairs take it one at a time, because a byte rate
+    /// cannot limit the CPU of pages that are already running.
     pub async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
             Work::Repair => Some(self.permit.lock().await),
@@ -561,7 +548,7 @@ impl Throttle {
         }
     }
 
-    /// Takes the bytes, or says how long to wait before asking again.
+    /// Charges `bytes` to the balance, or returns how long to wait before retrying.
     fn pause(&self, work: Work, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
         let slice = state.controller.slice();
@@ -577,7 +564,7 @@ impl Throttle {
         Some(due.clamp(Duration::from_millis(1), INTERVAL / 4))
     }
 
-    /// Decides on the slice for the next interval. To be called every [`INTERVAL`].
+    /// Computes the rate for the next interval. Call every [`INTERVAL`].
     pub fn step(&self) {
         let seen = self.foreground.all().map(Latencies::take).sum();
         let wanted = self.wanted.swap(false, Ordering::Relaxed);
@@ -588,12 +575,12 @@ impl Throttle {
         state.controller.step(&seen, used, wanted);
     }
 
-    /// What may be taken now, and why.
+    /// Returns the current rate limit and its reason.
     pub fn slice(&self) -> Slice {
         self.state.lock().controller.slice()
     }
 
-    /// What the rows of one message may cost.
+    /// Returns the byte budget for the rows of one message.
     pub fn page(&self, work: Work) -> usize {
         let least = if work == Work::CatchUp { CATCH_UP } else { 0 };
         let state = self.state.lock();
@@ -602,13 +589,12 @@ impl Throttle {
             .clamp(PAGE.0.min(most), most) as usize
     }
 
-    /// How long background work has waited here, all pieces together.
+    /// Returns the total time that background work has waited.
     pub fn throttled(&self) -> Duration {
         Duration::from_micros(self.throttled_micros.load(Ordering::Relaxed))
     }
 }
 
-/// See [`Throttle::permit`].
 pub struct Permit<'a> {
     _turn: Option<MutexGuard<'a, ()>>,
     began: Instant,
@@ -616,7 +602,7 @@ pub struct Permit<'a> {
 }
 
 impl Permit<'_> {
-    /// The piece is done, and it was so many rows of so many bytes together.
+    /// Releases the permit, and records the work done for the throughput estimate.
     pub fn moved(self, rows: usize, bytes: usize) {
         self.state
             .lock()
@@ -651,7 +637,7 @@ impl State {
     }
 }
 
-/// When a piece may be taken at such a balance and rate.
+/// Returns how long a negative balance takes to recover at this rate.
 fn due(balance: f64, bytes_per_s: u64) -> Duration {
     match bytes_per_s {
         0 => INTERVAL,
@@ -660,12 +646,12 @@ fn due(balance: f64, bytes_per_s: u64) -> Duration {
     }
 }
 
-/// What it costs to read so many rows, as bytes.
+/// Returns the cost, in bytes, of reading `rows` rows.
 pub fn to_read(rows: usize) -> usize {
     rows.saturating_mul(READ_COST)
 }
 
-/// What some rows cost.
+/// Returns the cost of transferring rows: their bytes plus an overhead per row.
 fn cost(rows: usize, bytes: usize) -> u64 {
     (bytes as u64).saturating_add((rows as u64).saturating_mul(ROW_COST as u64))
 }

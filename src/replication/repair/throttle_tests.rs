@@ -1,4 +1,4 @@
-//! The controller against a machine that is modelled: the more background work, the slower its foreground.
+//! Tests the throttle against a model of a machine whose client latency grows with background work.
 
 use proptest::prelude::*;
 
@@ -7,11 +7,11 @@ use crate::base::rng::Rng;
 
 const MIB: u64 = 1 << 20;
 
-/// A machine whose percentile grows in proportion to what background work moves.
+/// A simulated machine whose p99 latency grows linearly with the background rate.
 struct Machine {
-    /// Percentile without background work.
+    /// The p99 latency without background work.
     calm: Duration,
-    /// Bytes a second that double it.
+    /// The background rate, in bytes per second, that doubles the latency.
     bears: u64,
     /// Commands in an interval.
     commands: u64,
@@ -19,7 +19,7 @@ struct Machine {
     rng: Rng,
 }
 
-/// What was seen of an interval.
+/// The observations of one interval.
 #[derive(Clone, Copy)]
 struct Seen {
     slice: Slice,
@@ -40,7 +40,7 @@ impl Machine {
         }
     }
 
-    /// An interval in which background work takes all it may, or nothing.
+    /// Simulates one interval. If `wants` is set, background work uses its full rate.
     fn interval(&mut self, wants: bool) -> Seen {
         let slice = self.controller.slice();
         let rate = if wants {
@@ -50,7 +50,7 @@ impl Machine {
         };
         let used = (rate as f64 * INTERVAL.as_secs_f64()) as u64;
         let truth = self.calm.mul_f64(1.0 + rate as f64 / self.bears as f64);
-        // Nineteen of twenty take a quarter of it, the rest up to a fifth more.
+        // 95 % of the commands take a quarter of the nominal latency, and the rest 0.4 to 1.2 times that latency.
         let times = (0..self.commands).map(|_| match self.rng.below(20) {
             0 => truth.mul_f64(0.4 + self.rng.below(80) as f64 / 100.0),
             _ => truth / 4,
@@ -66,7 +66,7 @@ impl Machine {
 }
 
 #[test]
-fn the_slice_settles_where_the_foreground_keeps_its_limit_and_stays_near() {
+fn the_background_rate_stabilizes_with_client_latency_under_its_limit() {
     for bears in [2 * MIB, 20 * MIB, 200 * MIB] {
         let mut machine = Machine::new(bears, 400, Rules::default());
         machine.run(50, false);
@@ -96,7 +96,7 @@ fn the_slice_settles_where_the_foreground_keeps_its_limit_and_stays_near() {
 }
 
 #[test]
-fn it_shrinks_within_two_seconds_when_the_foreground_slows_down() {
+fn the_background_rate_drops_within_two_seconds_when_client_latency_rises() {
     let mut machine = Machine::new(100 * MIB, 400, Rules::default());
     machine.run(50, false);
     machine.run(200, true);
@@ -112,7 +112,7 @@ fn it_shrinks_within_two_seconds_when_the_foreground_slows_down() {
 }
 
 #[test]
-fn there_is_a_floor_however_slow_the_foreground_is() {
+fn the_background_rate_never_drops_below_its_minimum_under_a_fixed_limit() {
     let rules = Rules {
         limit: Some(Duration::from_millis(1)),
         ..Rules::default()
@@ -132,7 +132,8 @@ fn there_is_a_floor_however_slow_the_foreground_is() {
     assert!(last.used > 0, "and work goes on");
 }
 
-/// An idle machine whose commands take 0.3 ms, and up to `busy` beside work, however little; a processor moves 40 MiB a second.
+/// Runs a controller on a machine whose commands take 0.3 ms, or `busy` during any background work. One processor handles 40
+/// MiB/s.
 fn idling(busy: Duration, rules: Rules) -> Controller {
     let mut controller = Controller::new(rules);
     controller.pace.note(40 * MIB, Duration::from_secs(1));
@@ -155,7 +156,7 @@ fn idling(busy: Duration, rules: Rules) -> Controller {
 }
 
 #[test]
-fn a_quarter_of_the_processors_is_free_until_clients_suffer() {
+fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
     let rules = Rules {
         processors: 2,
         ..Rules::default()
@@ -179,7 +180,7 @@ fn a_quarter_of_the_processors_is_free_until_clients_suffer() {
 }
 
 #[test]
-fn without_a_foreground_it_grows_as_far_as_it_is_used() {
+fn without_clients_the_background_rate_grows_only_while_it_is_used() {
     let mut machine = Machine::new(100 * MIB, 0, Rules::default());
     machine.run(100, true);
     assert_eq!(machine.controller.slice().reason, ThrottleReason::Growing);
@@ -198,7 +199,7 @@ fn without_a_foreground_it_grows_as_far_as_it_is_used() {
 }
 
 #[test]
-fn long_work_is_held_back_to_listen_and_seldom() {
+fn background_work_pauses_occasionally_to_measure_baseline_latency() {
     let mut machine = Machine::new(20 * MIB, 400, Rules::default());
     let seen = machine.run(1000, true);
     assert_eq!(
@@ -219,7 +220,7 @@ fn long_work_is_held_back_to_listen_and_seldom() {
 }
 
 #[test]
-fn what_is_taken_for_calm_falls_soon_and_rises_slowly() {
+fn the_baseline_latency_estimate_rises_slowly() {
     let mut machine = Machine::new(20 * MIB, 400, Rules::default());
     machine.run(100, false);
     let before = machine.controller.slice().calm.unwrap();
@@ -235,7 +236,7 @@ fn what_is_taken_for_calm_falls_soon_and_rises_slowly() {
 }
 
 #[test]
-fn a_time_of_hardship_before_the_work_is_not_taken_for_calm_for_long() {
+fn the_baseline_latency_estimate_falls_soon_after_an_overload_ends() {
     let mut machine = Machine::new(20 * MIB, 400, Rules::default());
     machine.calm *= 40;
     machine.commands *= 50;
@@ -251,7 +252,7 @@ fn a_time_of_hardship_before_the_work_is_not_taken_for_calm_for_long() {
 }
 
 #[test]
-fn work_begins_anew_after_a_pause_and_idleness_is_said() {
+fn an_idle_throttle_reports_idle_and_returns_to_its_initial_rate() {
     let mut machine = Machine::new(500 * MIB, 400, Rules::default());
     machine.run(50, false);
     assert_eq!(machine.controller.slice().reason, ThrottleReason::Idle);
@@ -268,7 +269,7 @@ fn work_begins_anew_after_a_pause_and_idleness_is_said() {
 }
 
 #[test]
-fn it_can_be_turned_off() {
+fn a_disabled_throttle_reports_an_unlimited_rate() {
     let mut machine = Machine::new(
         MIB,
         400,
@@ -283,7 +284,7 @@ fn it_can_be_turned_off() {
 }
 
 #[test]
-fn reasons_have_names_of_their_own() {
+fn throttle_reasons_have_distinct_names() {
     let names: std::collections::BTreeSet<_> = ThrottleReason::ALL
         .iter()
         .map(|reason| reason.name())
@@ -294,7 +295,7 @@ fn reasons_have_names_of_their_own() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn whatever_it_sees_the_slice_keeps_its_bounds(
+    fn the_background_rate_stays_within_bounds_for_any_measurements(
         steps in proptest::collection::vec((0u64..3_000_000, 0u64..500, 0u64..10_000_000, any::<bool>()), 1..200)
     ) {
         let rules = Rules::default();
@@ -309,7 +310,7 @@ proptest! {
     }
 }
 
-/// Takes `pieces` of `bytes` while a clock that is paused steps the gate; answers how long that took.
+/// Requests `bytes` from the throttle `pieces` times, and returns the simulated time that this took.
 async fn take_all(
     throttle: &std::sync::Arc<Throttle>,
     work: Work,
@@ -336,14 +337,14 @@ async fn take_all(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_gate_lets_through_a_slice_a_second_and_no_more() {
+async fn the_throttle_limits_throughput_to_its_current_rate() {
     let rules = Rules {
         limit: Some(Duration::from_micros(1)),
         floor: MIB,
         ..Rules::default()
     };
     let throttle = std::sync::Arc::new(Throttle::new(rules));
-    // A foreground that is always too slow keeps it at the floor.
+    // Constantly slow client commands keep the rate at its minimum.
     let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
@@ -363,7 +364,7 @@ async fn the_gate_lets_through_a_slice_a_second_and_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_commands_wait_for_is_not_held_back_by_repairs_and_holds_them_back_by_a_second() {
+async fn catch_up_never_waits_for_repairs_and_delays_them_about_a_second_at_most() {
     let rules = Rules {
         limit: Some(Duration::from_micros(1)),
         floor: MIB,
@@ -400,7 +401,7 @@ async fn what_commands_wait_for_is_not_held_back_by_repairs_and_holds_them_back_
 }
 
 #[tokio::test(start_paused = true)]
-async fn pieces_go_through_in_the_order_in_which_they_were_asked_for() {
+async fn throttled_requests_are_admitted_in_fifo_order() {
     let throttle = std::sync::Arc::new(Throttle::new(Rules::default()));
     let order = std::sync::Arc::new(Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
@@ -419,7 +420,7 @@ async fn pieces_go_through_in_the_order_in_which_they_were_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_open_gate_costs_no_time_and_one_who_leaves_takes_nothing() {
+async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged() {
     let gate = Throttle::new(Rules {
         throttle: false,
         ..Rules::default()

@@ -1,5 +1,5 @@
-//! Libraries of functions: rows of one key of the cluster's own database, which every node that is asked for a function reads
-//! and keeps. What it keeps is looked at anew when it is a second old, or when another node says that it has changed.
+//! Function libraries are stored as fields of one key in the cluster's internal database. Each node caches them, and reloads them
+//! when the cache is a second old or a peer reports a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +25,12 @@ use crate::rdb::write::functions_payload;
 use crate::replication::{Coordinator, Finished, arguments};
 use crate::resp::{Arguments, Reply};
 
-/// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
+/// The key whose fields are the libraries. It cannot collide with scripts, whose keys are 40 hex digits.
 pub const LIBRARIES_KEY: &[u8] = b"functions";
 
-/// What begins a library in a dump.
+/// The RDB opcode that precedes each library in a dump.
 const OPCODE: u8 = 245;
 
-/// A library.
 pub struct Library {
     name: Bytes,
     program: Arc<Program>,
@@ -39,7 +38,7 @@ pub struct Library {
 }
 
 impl Library {
-    /// About what it takes in memory.
+    /// Returns the approximate memory size.
     fn bytes(&self) -> usize {
         let of = |function: &Function| {
             let description = function.description.as_ref().map_or(0, Bytes::len);
@@ -52,32 +51,32 @@ impl Library {
 /// The libraries that this node has read, by name.
 type Known = BTreeMap<Bytes, Arc<Library>>;
 
-/// What a node keeps of the cluster's libraries.
+/// A node's cache of the function libraries.
 #[derive(Default)]
 pub struct Libraries {
     kept: Mutex<Kept>,
-    /// This node adds libraries one command at a time, so that each sees the names and the memory that the one before has taken.
+    /// Serializes library loads on this node, so that each checks names and memory against the result of the previous one.
     adding: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct Kept {
     known: Arc<Known>,
-    /// When they were read; nothing if they have changed since.
+    /// When the libraries were read; `None` if the cache has been invalidated since.
     read: Option<Instant>,
-    /// How often they have changed: what was read meanwhile is old.
+    /// Counts invalidations, to detect one that races with a reload.
     changes: u64,
 }
 
 impl Libraries {
-    /// Marks the libraries as changed, so that the next use reads them anew.
+    /// Invalidates the cache, so that the next use reloads the libraries.
     pub fn expire(&self) {
         let mut kept = self.kept.lock();
         kept.read = None;
         kept.changes += 1;
     }
 
-    /// What was read, and the number of the change that it is of.
+    /// Returns the cached libraries and the invalidation count.
     fn known(&self) -> (Arc<Known>, u64) {
         let kept = self.kept.lock();
         (kept.known.clone(), kept.changes)
@@ -89,14 +88,14 @@ impl Libraries {
         kept.known = known;
     }
 
-    /// How many libraries and functions there are.
+    /// Returns how many libraries and functions there are.
     pub fn size(&self) -> (u64, u64) {
         let (known, _) = self.known();
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         (known.len() as u64, functions as u64)
     }
 
-    /// Whether they are to be read anew in the background: true for one caller only.
+    /// Returns whether a background reload is due. Only one caller gets true.
     fn is_due(&self) -> bool {
         let mut kept = self.kept.lock();
         let due = kept
@@ -108,7 +107,7 @@ impl Libraries {
         due
     }
 
-    /// A function, if what is kept is still so. Their names are the same in upper and lower case.
+    /// Looks up a function, ignoring case. Returns `None` if the cache is invalid.
     pub fn find(&self, name: &Bytes) -> Option<ResolvedScript> {
         let known = {
             let kept = self.kept.lock();
@@ -158,7 +157,7 @@ fn load(code: &Bytes) -> Result<Library, CommandError> {
     })
 }
 
-/// Whether a library can stand beside others: `maxmemory` leaves room for all, and no two functions have one name.
+/// Checks that a library fits within `maxmemory`, and that no other library uses its function names.
 fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
     let bytes: usize = others.clone().map(|other| other.bytes()).sum();
@@ -191,7 +190,7 @@ fn exists(library: &Library) -> Reply {
 }
 
 impl Libraries {
-    /// The function of this name, if there is one.
+    /// Reloads the libraries and looks up a function.
     pub async fn find_function(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -202,7 +201,7 @@ impl Libraries {
             .ok_or_else(|| Reply::error("ERR Function not found"))
     }
 
-    /// The code of all libraries, by name; none if too few nodes answer.
+    /// Returns the code of all libraries, by name; none if too few nodes answer.
     pub async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
         let known = self.read_libraries(coordinator).await.ok()?;
         Some(
@@ -213,7 +212,7 @@ impl Libraries {
         )
     }
 
-    /// Reads them anew in the background if they are old.
+    /// Reloads the libraries in the background if the cache is old.
     pub fn refresh(&self, coordinator: &Arc<Coordinator>) {
         if self.is_due() {
             let shared = coordinator.clone();
@@ -257,7 +256,7 @@ impl Libraries {
         Ok(known)
     }
 
-    /// Answers what is asked about functions.
+    /// Runs a `FUNCTION` subcommand.
     pub(super) async fn about_functions(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -353,7 +352,7 @@ impl Libraries {
         Ok(Reply::Bulk(name))
     }
 
-    /// Changes the libraries, by all of some commands or none, and has all nodes read them anew.
+    /// Runs `commands` on the libraries as one transaction, and invalidates the cache on all nodes.
     async fn change_libraries(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -476,7 +475,7 @@ fn dump(known: &Known) -> Bytes {
     functions_payload(known.values().map(|library| &library.program.text))
 }
 
-/// The texts in a dump.
+/// Parses a `FUNCTION DUMP` payload into the libraries' source code.
 fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
     const CUT: &str = "ERR failed loading the given functions payload";
     let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
@@ -498,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dump_is_read_back_and_one_that_was_changed_is_refused() {
+    fn a_function_dump_round_trips_and_a_corrupted_one_is_rejected() {
         let code = |name: &str, more: usize| {
             let text = format!(
                 "#!lua name={name}\nredis.register_function('{name}', function() end) --{}",

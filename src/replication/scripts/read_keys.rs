@@ -9,7 +9,7 @@ use crate::commands::core::spec::Flags;
 use crate::replication::tracking::TrackingTable;
 use crate::resp::Reply;
 
-/// A script that reads more bytes of names invalidates its client's whole cache instead.
+/// If the names of the keys that a script reads exceed this size, the client's whole cache is invalidated instead.
 const MOST_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct ReadKeys {
 }
 
 impl ReadKeys {
-    /// Notes a command of the script.
+    /// Records the keys of a read-only command that the script ran.
     pub fn note(&mut self, call: &Call) {
         for key in call.keys().filter(|_| call.spec.flags.has(Flags::READONLY)) {
             if self.bytes <= MOST_BYTES && self.keys.insert(key.clone()) {
@@ -28,7 +28,7 @@ impl ReadKeys {
         }
     }
 
-    /// The script's reply together with the keys.
+    /// Returns the script's reply together with the keys.
     pub fn attach_to(self, reply: Reply) -> Reply {
         let keys = if self.bytes <= MOST_BYTES {
             Reply::array(self.keys.into_iter().map(Reply::Bulk))
@@ -41,7 +41,7 @@ impl ReadKeys {
 
 /// Remembers the keys in the result of a script that [lists them](super::script::list_reads), and returns the client's reply.
 pub fn detach(result: Reply, table: &TrackingTable, client: u64) -> Reply {
-    // Anything else is the error of a script that had no result.
+    // A non-array result is an error, and has no keys attached.
     let Reply::Array(mut parts) = result else {
         return result;
     };

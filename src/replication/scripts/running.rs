@@ -1,9 +1,9 @@
-//! Scripts that run now: how long they have, whether they have written, and how they are ended.
+//! Tracks running scripts: their duration, whether they have written, and requests to kill them.
 //!
-//! A script runs on a thread that serves clients, since most take microseconds, and holds its region's lock. One that does
-//! not end soon lets others go on with what its thread had to do; commands for its region wait without one, and are told
-//! BUSY once the script has run for `busy-reply-threshold`; peers that want the region's rows are refused at once, and go by
-//! what other replicas have. Everything else goes on. After `script-timeout-ms` it is ended.
+//! Most scripts take microseconds, so a script runs on a thread that serves clients, and holds its region's lock. A slow script
+//! hands the thread's other tasks to other threads. Commands for its region wait asynchronously, and get `BUSY` after
+//! `busy-reply-threshold`. Peer requests for the region's rows are refused, so that peers use other replicas. The script is
+//! killed after `script-timeout-ms`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -34,12 +34,12 @@ const TOO_LONG: &str = "Script ended: it ran for longer than script-timeout-ms."
 const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
 
-/// A script that runs.
+/// A running script.
 pub struct Running {
     began: Instant,
-    /// What it was called by: the SHA-1 of its text, or a function's name.
+    /// The script's SHA-1, or the function's name.
     pub name: Bytes,
-    /// How many keys it has, the keys, and its other arguments.
+    /// The call's key count, keys and other arguments.
     pub given: Vec<Bytes>,
     is_function: bool,
     /// The regions that the script has locked; none if its commands run separately.
@@ -47,23 +47,23 @@ pub struct Running {
     wrote: AtomicBool,
     killed: AtomicBool,
     slow: AtomicBool,
-    /// When it next makes sure that others go on with its thread's work, in milliseconds since it began.
+    /// When the thread's other tasks are next handed off, in milliseconds since the script began.
     aside: AtomicU64,
-    /// Keeps other nodes waiting for it, and for the commands behind it.
+    /// Reports progress, so that other nodes extend their timeouts for the script and the commands queued behind it.
     in_progress: Mutex<Option<ProgressGuard>>,
     all: Arc<All>,
     env: Arc<dyn Env>,
 }
 
-/// All that run on a node.
+/// The state shared by a node's running scripts.
 #[derive(Default)]
 struct All {
     running: Mutex<Vec<Arc<Running>>>,
-    /// How many of them are slow.
+    /// The number of slow scripts.
     slow: AtomicUsize,
-    /// After how many milliseconds others are told that it is busy.
+    /// The value of `busy-reply-threshold`.
     threshold_ms: AtomicU64,
-    /// After how many one is ended.
+    /// The value of `script-timeout-ms`.
     timeout_ms: AtomicU64,
     progress: OnceLock<Arc<Progress>>,
     /// Notified when a slow script ends, and when the threshold changes.
@@ -92,25 +92,24 @@ impl Drop for RunGuard {
 }
 
 impl Running {
-    /// It has written: it must come to its end now.
+    /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
     pub fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
     }
 
-    /// Notes all regions that it has locked by now, which begin with those noted before.
+    /// Records the regions that the script has locked. `all` must start with those recorded earlier.
     pub fn note_regions(&self, all: &[Region]) {
         let mut regions = self.regions.lock();
         let further = all.get(regions.len()..).unwrap_or_default();
         regions.extend_from_slice(further);
     }
 
-    /// For how long it has run.
     pub fn duration(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// Hands the thread's other tasks back to the runtime. This is repeated at growing intervals,
-    /// since other threads may miss it.
+    /// Marks the script as slow, and moves this thread's other tasks to other threads. Repeated at growing intervals, since those
+    /// threads may miss the handoff.
     fn go_slow(&self, ran_ms: u64) {
         if !self.slow.swap(true, Ordering::Relaxed) {
             self.all.slow.fetch_add(1, Ordering::Relaxed);
@@ -121,7 +120,8 @@ impl Running {
             if let Some(progress) = self.all.progress.get()
                 && progress.is_worth_reporting(self.duration())
             {
-                // Across coordinators it holds no region here. Steps wait for a sign in any.
+                // A script that spans coordinators locks no local region. Report progress in an arbitrary one, which is enough
+                // for waiting steps.
                 let any = Region {
                     db: Db(0),
                     partition: Partition(0),
@@ -143,7 +143,7 @@ impl Running {
         }
     }
 
-    /// What others are told while it runs.
+    /// Returns the `BUSY` error text.
     fn busy(&self) -> String {
         let kind = if self.is_function {
             "FUNCTION"
@@ -170,23 +170,22 @@ impl Overseer for Running {
 }
 
 impl Runnings {
-    /// Others are told that a script is busy once it has run for so long; never for 0.
+    /// Sets how long a script may run before other clients get `BUSY`; 0 disables this.
     pub fn set_threshold(&self, ms: u64) {
         self.0.threshold_ms.store(ms, Ordering::Relaxed);
         self.0.changed.notify_waiters();
     }
 
-    /// Scripts are ended once they have run for so long; never for 0.
+    /// Sets how long a script may run before it is killed; 0 disables this.
     pub fn set_timeout(&self, ms: u64) {
         self.0.timeout_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Long scripts count as large work from now on.
+    /// Makes long scripts report to `progress`, which extends timeouts.
     pub fn report_to(&self, progress: Arc<Progress>) {
         self.0.progress.get_or_init(|| progress);
     }
 
-    /// Notes that a script begins.
     pub fn begin(
         &self,
         env: &Arc<dyn Env>,
@@ -197,7 +196,7 @@ impl Runnings {
         let running = Arc::new(Running {
             began: Instant::now(),
             name,
-            // Only a function's caller is shown.
+            // Only `FUNCTION STATS` shows the arguments.
             given: if is_function {
                 given.to_vec()
             } else {
@@ -217,12 +216,12 @@ impl Runnings {
         RunGuard(running)
     }
 
-    /// The slow script that holds a region.
+    /// Returns the slow script that holds a region.
     pub fn holding(&self, region: Region) -> Option<Arc<Running>> {
         self.holding_one_of(|held| held == region)
     }
 
-    /// The slow script that holds a region of which `is_wanted` is true.
+    /// Returns the slow script that holds a region of which `is_wanted` is true.
     pub fn holding_one_of(&self, is_wanted: impl Fn(Region) -> bool) -> Option<Arc<Running>> {
         if self.0.slow.load(Ordering::Relaxed) == 0 {
             return None;
@@ -237,8 +236,8 @@ impl Runnings {
             .cloned()
     }
 
-    /// The error for commands that came too early for [`Runnings::wait_for`], and wait for the
-    /// region itself.
+    /// Returns a callback that yields the `BUSY` error for commands that block on the region's lock. They arrived before the
+    /// script became slow, and so bypassed [`Runnings::wait_for`].
     pub fn busy(&self) -> Busy {
         let all = Runnings(self.0.clone());
         Box::new(move |region| {
@@ -248,13 +247,13 @@ impl Runnings {
         })
     }
 
-    /// The error for commands in regions that a script has held for too long.
+    /// Returns the error for commands in regions that a script has held for too long.
     pub fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
         let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
         Some(Fault::Busy(holding.busy()).into())
     }
 
-    /// Waits until no slow script holds a region; what the client is told if that takes too long.
+    /// Waits until no slow script holds a region. Fails with `BUSY` once the script exceeds the threshold.
     pub async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
         loop {
             let changed = self.0.changed.notified();
@@ -288,7 +287,7 @@ impl Runnings {
             .cloned()
     }
 
-    /// Ends the script, or function, that keeps others waiting.
+    /// Kills the script or function that has exceeded the busy threshold, unless it has written.
     pub fn kill(&self, function: bool) -> Answer {
         let busy: Vec<Arc<Running>> = self
             .0

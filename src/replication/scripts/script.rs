@@ -1,10 +1,9 @@
-//! Scripts that run over one draft, as one internal command, so whatever is true of a transaction
-//! is true of them. What other nodes are told is what a script changed, never the script.
+//! Runs a script as one internal command over one draft, with the same guarantees as a transaction. Replicas receive the script's
+//! changes, never the script.
 //!
-//! The texts of scripts are rows as any others, in a database that no client can choose: so they
-//! are on as many disks, are compared and repaired, and a node that was away gets them back. A node
-//! keeps those that it has met in memory. What came with an EVAL is kept there only, and found
-//! there by others: as in Redis it is forgotten in the end, and clients send it again.
+//! Loaded scripts are ordinary rows in an internal database, so they are replicated and repaired like other data. Each node also
+//! caches the scripts that it has used. A script sent with `EVAL` is only cached, and peers can fetch it from there. As in Redis,
+//! it is eventually evicted, and clients send it again.
 //!
 //! A script's keys are not known in advance. So after a failover it waits until the coordinator has pulled the whole
 //! partition, where other commands fetch only their own rows.
@@ -35,10 +34,10 @@ use crate::peer::{ClientRequest, Request};
 use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
-/// Where the arguments of `.EVAL` say how many keys there are.
+/// The index of the key count in the arguments of `.EVAL`.
 pub(in crate::replication) const COUNT_AT: usize = 6;
 
-/// Commands that only nodes send: no client can name them.
+/// Internal commands, which clients cannot call.
 pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
     ".EVAL",
     "sha rights code text place numkeys [key ...] [arg ...]",
@@ -49,12 +48,11 @@ pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
 .events(Events::Inner)
 .keys(Keys::Found(keys, &[KeySearch::Unknown]))];
 
-/// Whether a command is a script.
 pub(in crate::replication) fn is(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[0])
 }
 
-/// The declaration of scripts, if that is what arguments call.
+/// Returns the declaration of `.EVAL` if `args` is a call of it.
 pub(in crate::replication) fn named(args: &[Bytes]) -> Option<&'static Spec> {
     let [spec] = &INTERNAL;
     args.first()
@@ -65,31 +63,29 @@ pub(in crate::replication) fn named(args: &[Bytes]) -> Option<&'static Spec> {
 /// The length of a script's SHA-1 in hex digits.
 const SHA_DIGITS: usize = 40;
 
-/// Bytes of scripts that a node keeps in memory.
+/// The maximum size of the script cache, in bytes.
 const KNOWN: u64 = 64 * 1024 * 1024;
 
-/// The quorum of the cluster's own database.
+/// The quorum of the cluster's internal database.
 pub(super) const OWN_QUORUM: Quorum = Quorum {
     read: Some(2),
     write: Some(2),
     ..Quorum::PLAIN
 };
 
-/// The scripts that a node has met lately, and those that it runs.
+/// A node's cached and running scripts.
 pub struct Scripts {
     known: Mutex<Cache<Bytes, Arc<Program>, BySize>>,
-    /// Those that run.
     running: Runnings,
 }
 
-/// A script, or a function, as it is to be run.
+/// A script or function that is ready to run.
 #[derive(Clone)]
 pub struct ResolvedScript {
-    /// Its text, or that of its library.
+    /// The script, or the function's library.
     pub program: Arc<Program>,
-    /// The function's name, if it is one.
+    /// The function's name; `None` for a script.
     pub function: Option<Bytes>,
-    /// What it may do.
     pub permissions: Permissions,
 }
 
@@ -134,18 +130,17 @@ impl Scripts {
         program
     }
 
-    /// Lowers the bytes of the texts that are kept.
+    /// Limits the script cache to `bytes`.
     pub(in crate::replication) fn keep_at_most(&self, bytes: usize) {
         self.known.lock().set_capacity(KNOWN.min(bytes as u64));
     }
 
-    /// How many there are, and their texts' bytes.
+    /// Returns the number of cached scripts and their size in bytes.
     pub fn size(&self) -> (u64, u64) {
         let known = self.known.lock();
         (known.len() as u64, known.weight())
     }
 
-    /// Empties the script cache.
     pub fn clear(&self) {
         self.known.lock().clear();
     }
@@ -164,7 +159,7 @@ impl Overseer for Unwatched {
     }
 }
 
-/// A script to be run in the region where `place` lies, and with it all its keys; those come with its other arguments.
+/// Builds the `.EVAL` task for a script. The task is routed by the key `place`.
 pub fn task(
     db: Db,
     quorum: Quorum,
@@ -204,7 +199,7 @@ pub fn task(
     )
 }
 
-/// Has a script [return the keys that it reads](super::read_keys). Its rights then begin with a capital.
+/// Makes a script [return the keys that it reads](super::read_keys), by capitalizing the first letter of its `rights` argument.
 pub fn list_reads(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some((first, function)) = rights.split_first()
@@ -213,14 +208,14 @@ pub fn list_reads(task: &mut Task) {
     }
 }
 
-/// Where the script's code begins, and its [`caller`](crate::commands::core::session::Session::caller) if that lacks some right. Both are one argument so that a
-/// program without users finds no number there, and runs nothing.
+/// Returns the offset of the script's code, and its [`caller`](crate::commands::core::session::Session::caller) if ACL rules
+/// restrict that user. They share one argument, so that a version without ACL support fails to parse it and runs nothing.
 pub(in crate::replication) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
 }
 
-/// The name of the function that a `.EVAL` calls, or else its script's SHA-1.
+/// Returns the name of the function that a `.EVAL` calls, or else its script's SHA-1.
 pub(in crate::replication) fn name_of(call: &Call) -> Bytes {
     if call.arg(2).len() > 1 {
         call.arg(2).slice(1..)
@@ -261,7 +256,7 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
     )
 }
 
-/// Runs a script over a draft. The second argument says whether it may write, and the name of the function if it is one.
+/// Runs a script over a draft. The `rights` argument of `.EVAL` is `r` or `w`, followed by the function name, if any.
 pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = code_and_caller(call);
@@ -327,10 +322,10 @@ impl Coordinator {
 }
 
 impl ScriptCatalog<'_> {
-    /// The script that a client calls, if this node knows it; with an EVAL the script itself comes.
+    /// Resolves a script from the local cache, or from the source sent with `EVAL`.
     ///
     /// # Errors
-    /// What is wrong with its first line; none at all if others must be asked for it.
+    /// `Some(reply)` if the script's shebang line is invalid; `None` if the script must be fetched from other nodes.
     pub fn known_script(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
         match script {
             Script::Sha(sha) => self.scripts.get(sha).map(ResolvedScript::from).ok_or(None),
@@ -374,7 +369,7 @@ impl ScriptCatalog<'_> {
         }
     }
 
-    /// The text of a script that was loaded, or that some node has met.
+    /// Fetches a script's source from the internal database, or else from a peer's cache.
     async fn text_of(self, sha: &Bytes) -> Reply {
         match self.own(&[b"GET", sha]).await.reply {
             Reply::Bulk(text) => Reply::Bulk(text),
@@ -389,7 +384,7 @@ impl ScriptCatalog<'_> {
         }
     }
 
-    /// Runs a command on the cluster's own database.
+    /// Runs a command on the cluster's internal database.
     pub(in crate::replication) async fn own(self, args: &[&[u8]]) -> Finished {
         let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
         let spec = match crate::commands::resolve(&args) {
@@ -403,7 +398,7 @@ impl ScriptCatalog<'_> {
         .await
     }
 
-    /// Answers what is asked about scripts.
+    /// Runs a `SCRIPT` or `FUNCTION` subcommand.
     pub(in crate::replication) async fn about_scripts(self, asked: AboutScripts) -> Finished {
         match asked {
             AboutScripts::Load(text) => self.load_script(text).await,
@@ -445,7 +440,7 @@ impl ScriptCatalog<'_> {
         }
         let store = [&b"SET"[..], &program.sha, &program.text];
         let mut stored = self.own(&store).await;
-        // Its coordinator may have died, and storing it twice does no harm.
+        // The coordinator may have failed. Storing a script is idempotent, so retry.
         if matches!(stored.outcome, CommandOutcome::Unknown(_)) {
             stored = self.own(&store).await;
         }
@@ -467,7 +462,7 @@ impl ScriptCatalog<'_> {
             return listed;
         };
         for name in names {
-            // All others are not scripts.
+            // Only the keys that are SHA-1 digests hold scripts.
             if let Reply::Bulk(name) = name
                 && name.len() == SHA_DIGITS
             {
@@ -481,7 +476,7 @@ impl ScriptCatalog<'_> {
         Reply::ok().into()
     }
 
-    /// Has all nodes forget what they keep of scripts, or look at functions anew.
+    /// Invalidates the script cache on all nodes, or the function cache if `scripts` is false.
     pub(super) async fn forget_scripts(self, scripts: bool) {
         let notice = if scripts {
             Notice::ForgetScripts
@@ -492,7 +487,7 @@ impl ScriptCatalog<'_> {
         self.notice(notice).await;
     }
 
-    /// Does what another node asks about scripts.
+    /// Handles a peer's request to find, forget or kill scripts.
     pub fn handle_notice(self, notice: &Notice) -> Finished {
         match notice {
             Notice::Find(sha) => {
@@ -508,7 +503,7 @@ impl ScriptCatalog<'_> {
         Reply::ok().into()
     }
 
-    /// Tells all nodes that are live; what they answer.
+    /// Sends a notice to all live peers, and returns their results.
     async fn notice(self, notice: Notice) -> Vec<Finished> {
         let answers = self
             .coordinator
@@ -518,7 +513,7 @@ impl ScriptCatalog<'_> {
         answers.into_iter().filter_map(finished).collect()
     }
 
-    /// Ends the script that keeps others waiting, on whichever node it runs.
+    /// Kills the busy script, on whichever node it runs.
     async fn end_script(self, function: bool) -> Finished {
         let here = self.handle_notice(&Notice::End { function });
         if !is_idle(&here) {
@@ -532,17 +527,17 @@ impl ScriptCatalog<'_> {
     }
 }
 
-/// Whether there was nothing to be ended.
+/// Returns whether a kill request found no busy script.
 fn is_idle(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
-/// Ends a task so that it [wants more](wants_more).
+/// Fails a task with the outcome that [`wants_more`] detects.
 pub fn needs_more(_: Task) -> Started {
     Started::Done(CommandError::from(Obstacle::OtherRegion).into())
 }
 
-/// Whether a script or a transaction needs more than its draft reaches. It has done nothing.
+/// Returns whether a script or transaction was aborted, without effect, because it needs regions outside its draft.
 pub fn wants_more(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
 }
@@ -552,7 +547,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_names_its_keys_and_what_is_none_of_ours_is_refused() {
+    fn a_script_task_lists_its_keys_unless_the_key_count_is_invalid() {
         let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let keys_of_it = ["a".into(), "b".into()];
         let args = ["c".into()];

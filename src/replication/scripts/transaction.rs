@@ -1,17 +1,16 @@
-//! Transactions: all commands of an EXEC over one draft, as one
-//! internal command. So it is isolated, one batch, one delta: every replica that the delta reaches
-//! has all of it or nothing, whichever node dies meanwhile; and it is forwarded, claimed for,
-//! acknowledged and thought over again as any write is.
+//! Runs all commands of an `EXEC` as one internal command over one draft. The transaction is therefore isolated, and a replica
+//! stores its delta atomically. It is forwarded, replicated and retried like any other write.
 //!
-//! Where steps are possible, the draft is [one step](crate::replication::multi_key::one_step) over any regions. Only there do
-//! `.SELECT db` and `.WATCH key seen` stand among the commands; they have no replies, and no node of 0.2.0 is ever sent them.
+//! Where steps are possible, the transaction is [one step](crate::replication::multi_key::one_step) over any regions. Only then
+//! can it contain the pseudo-commands `.SELECT db` and `.WATCH key seen`, which have no replies and are never sent to 0.2.0
+//! nodes.
 //!
 //! Watched keys are compared inside the same draft, by the dots of their versions. Any change
 //! alters the result, including a new TTL or expiry. A key that was absent and is absent again
 //! counts as unchanged.
 //!
-//! What a sync or a read repairs travels by rows: a replica that missed a transaction's delta may have parts of it for a
-//! moment, but no coordinator that is authoritative evaluates on such.
+//! Anti-entropy and read repair work row by row, so a replica that missed a transaction's delta may briefly hold part of it. An
+//! authoritative coordinator never evaluates commands on such a state.
 
 use std::sync::Arc;
 
@@ -37,7 +36,7 @@ use crate::model::{Draft, RowKey, View};
 use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
 
-/// Commands that only nodes send: no client can name them.
+/// Internal commands, which clients cannot call.
 pub(in crate::replication) static INTERNAL: [Spec; 2] = [
     Spec::new(
         ".EXEC",
@@ -53,12 +52,11 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
         .keys(Keys::FIRST),
 ];
 
-/// Whether a command is a transaction.
 pub(in crate::replication) fn is(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[0])
 }
 
-/// Whether a command asks for a key's WATCH fingerprint.
+/// Returns whether a command asks for a key's WATCH fingerprint.
 pub(in crate::replication) fn sees(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[1])
 }
@@ -66,7 +64,7 @@ pub(in crate::replication) fn sees(spec: &Spec) -> bool {
 const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
 
-/// The transaction of some commands, each with its database. It begins in `db`.
+/// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
 pub fn task<'c>(
     db: Db,
     quorum: Quorum,
@@ -94,7 +92,7 @@ pub fn task<'c>(
     Task::new(&INTERNAL[0], args, db, quorum)
 }
 
-/// The database that a `.SELECT` names.
+/// Returns the database that a `.SELECT` names.
 fn selected_by(args: &[Bytes]) -> Option<Db> {
     match args {
         [name, db] if name == SELECT => u8::try_from(parse_i64(db)?).ok().map(Db),
@@ -102,7 +100,7 @@ fn selected_by(args: &[Bytes]) -> Option<Db> {
     }
 }
 
-/// The commands of a transaction, each with its database; of any other task, that one command.
+/// Returns a transaction's commands, each with its database. For any other task, returns its single command.
 pub(in crate::replication) fn calls_of(task: &Task) -> Vec<(Db, Call<'_>)> {
     let (mut db, spec, args) = (task.db, task.spec, &task.args[..]);
     let Some(parts) = is(spec).then(|| Parts::read(args)).flatten() else {
@@ -115,7 +113,7 @@ pub(in crate::replication) fn calls_of(task: &Task) -> Vec<(Db, Call<'_>)> {
     calls.collect()
 }
 
-/// The keys of its own database that a transaction watches; none of any other task.
+/// Returns the keys that a transaction watches in `task.db`; empty for other tasks.
 pub(in crate::replication) fn watched_keys(task: &Task) -> impl Iterator<Item = &Bytes> {
     let parts = is(task.spec).then(|| Parts::read(&task.args)).flatten();
     parts
@@ -123,7 +121,7 @@ pub(in crate::replication) fn watched_keys(task: &Task) -> impl Iterator<Item = 
         .flat_map(|parts| parts.watched.iter().step_by(2))
 }
 
-/// Whether a task is a transaction that watches a key.
+/// Returns whether a task is a transaction that watches a key.
 pub(in crate::replication) fn watches(task: &Task) -> bool {
     let parts = is(task.spec).then(|| Parts::read(&task.args)).flatten();
     parts.is_some_and(|it| {
@@ -131,7 +129,7 @@ pub(in crate::replication) fn watches(task: &Task) -> bool {
     })
 }
 
-/// A transaction's arguments, taken apart.
+/// The parsed arguments of `.EXEC`.
 struct Parts<'a> {
     watched: &'a [Bytes],
     /// Where each command begins, and its arguments.
@@ -171,12 +169,12 @@ fn keys(args: &[Bytes]) -> Vec<usize> {
     keys
 }
 
-/// A command of a transaction: one that a client may call, or a script.
+/// Resolves a command inside a transaction: a client command or `.EVAL`.
 fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     script::named(args).map_or_else(|| resolve(args), Ok)
 }
 
-/// Whether there are scripts among the commands of a transaction.
+/// Returns whether there are scripts among the commands of a transaction.
 pub(in crate::replication) fn has_scripts(task: &Task) -> bool {
     is(task.spec)
         && Parts::read(&task.args).is_some_and(|parts| {
@@ -187,7 +185,7 @@ pub(in crate::replication) fn has_scripts(task: &Task) -> bool {
         })
 }
 
-/// Whether a task is or has a command that uses all keys of some databases.
+/// Returns whether a task is or has a command that uses all keys of some databases.
 pub(in crate::replication) fn uses_all_keys(task: &Task) -> bool {
     calls_of(task)
         .iter()
@@ -200,9 +198,9 @@ fn exec(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-/// Runs a transaction, of which `change` does what may change rows. `digest_offset` says by what a watched key's digest differs from the
-/// one by which it is known again. A command that fails changes nothing, and the others
-/// are done all the same, as in Redis. A script that cannot come to its end here leaves nothing of all.
+/// Runs a transaction, calling `change` for each write command. `digest_offset` returns the correction for a watched key's
+/// digest. As in Redis, a failed command changes nothing and the others still run. A script that cannot finish on this draft
+/// aborts the whole transaction.
 pub(in crate::replication) fn perform(
     call: &Call,
     draft: &mut Draft,
@@ -268,13 +266,12 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// The fingerprint of a watched key, with its digest corrected by `digest_offset`; empty if the key
-/// is absent.
+/// Returns the fingerprint of a watched key, with its digest corrected by `digest_offset`; empty if the key is absent.
 pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();
     }
-    // Counter tombstones come and go without anything being done to the key.
+    // Ignore counter tombstones, which can appear or disappear without a write to the key.
     let shown = cell
         .versions()
         .iter()
@@ -282,13 +279,13 @@ pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: 
     let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
-    // Of a collection the other rows count as well.
+    // Include a collection's elements.
     out.put_u128(cell.summary().map_or(0, KeySummary::digest) ^ digest_offset);
     Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }
 
 impl Coordinator {
-    /// The WATCH fingerprints of some keys of a database, as their coordinators see them.
+    /// Returns the WATCH fingerprints of some keys of a database, as their coordinators see them.
     pub async fn seen(
         self: &Arc<Self>,
         db: Db,
@@ -317,7 +314,7 @@ impl Coordinator {
         try_join_all(reads).await
     }
 
-    /// Whether watched keys are still what they were.
+    /// Returns whether all watched keys are unchanged.
     pub async fn is_unchanged(
         self: &Arc<Self>,
         quorum: Quorum,
@@ -334,7 +331,7 @@ impl Coordinator {
         Ok(true)
     }
 
-    /// The region that all of some keys lie in.
+    /// Returns the keys' region if they all share one.
     pub fn one_region<'k>(
         &self,
         mut keys: impl Iterator<Item = (Db, &'k Bytes)>,
@@ -357,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_names_the_keys_that_it_watches_and_those_of_its_commands() {
+    fn transaction_keys_include_watched_keys_and_command_keys() {
         let watched = [WatchedKey {
             db: Db(0),
             key: "w".into(),
@@ -378,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_that_are_none_of_ours_are_refused() {
+    fn malformed_internal_exec_arguments_are_rejected() {
         for line in [
             ".EXEC x",
             ".EXEC 1",

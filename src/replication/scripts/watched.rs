@@ -18,16 +18,16 @@ use crate::model::{Became, Draft, RowKey, View};
 use crate::replica::Replica;
 use crate::resp::Reply;
 
-/// Keys that are remembered.
+/// The maximum number of watched keys with a digest correction.
 const KEPT: usize = 10_000;
-/// For how many milliseconds after the last WATCH writes look here.
+/// How long after the last `WATCH` writes maintain the digest corrections.
 const LATELY_MS: u64 = 60_000;
 
 /// Corrections to the digests of watched keys, for writes that changed nothing.
 pub(in crate::replication) struct Watched {
-    /// Until when writes look here, in milliseconds since the epoch.
+    /// Until when writes maintain the corrections, in Unix milliseconds.
     until_ms: AtomicU64,
-    /// By the keys' head rows.
+    /// Keyed by head row.
     digest_offset: Mutex<Cache<Bytes, u128>>,
 }
 
@@ -41,7 +41,7 @@ impl Default for Watched {
 }
 
 impl Watched {
-    /// The correction to a key's digest in its WATCH fingerprint.
+    /// Returns the correction to a key's digest in its WATCH fingerprint.
     pub fn digest_offset(&self, head: &Bytes) -> u128 {
         self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }
@@ -68,7 +68,8 @@ impl Watched {
         )))
     }
 
-    /// Whether [`Watched::note_no_op`] is to be told what a command does: it may change nothing of a key that is watched.
+    /// Returns whether a command may rewrite a watched key without a visible change, so that [`Watched::note_no_op`] must be
+    /// called.
     pub fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         draft.now() < self.until_ms.load(Ordering::Relaxed)
             && may_change_nothing(call.spec)
@@ -80,8 +81,8 @@ impl Watched {
             })
     }
 
-    /// Notes of which watched keys a command has written rows, since the draft was saved, and changed nothing.
-    /// The offsets go into `noted` too, so that they can be taken back.
+    /// Corrects the digests of watched keys that were rewritten without a visible change since the draft's savepoint. Also
+    /// appends the corrections to `noted`, for rollback.
     pub fn note_no_op(
         &self,
         replica: &Replica,
@@ -105,7 +106,7 @@ impl Watched {
         }
     }
 
-    /// Adds to the offset of a watched key's digest, or takes that back.
+    /// XORs `by` into a watched key's digest correction. A second call undoes the first.
     pub fn toggle_offset(&self, head: &Bytes, by: u128) {
         if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
             *digest_offset ^= by;

@@ -1,4 +1,4 @@
-//! Answers to the requests of steps, and an owner's side of replicating them.
+//! Dispatches the peer requests of steps, and implements an owner's side of intent replication.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -22,7 +22,8 @@ use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, MANY_ARGUMENTS};
 use crate::storage::Ticket;
 
-/// Answers a request of a peer, or of this node. It takes effect before this returns, unless it has pieces to fetch.
+/// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
+/// be fetched first.
 pub fn answer(coordinator: &Arc<Coordinator>, from: NodeId, mut request: StepRequest) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(coordinator, intent)) {
@@ -44,7 +45,7 @@ pub fn answer(coordinator: &Arc<Coordinator>, from: NodeId, mut request: StepReq
     })
 }
 
-/// Whether all regions of a peer's intent exist here.
+/// Returns whether all regions of a peer's intent exist here.
 pub(super) fn is_valid(coordinator: &Coordinator, intent: &Intent) -> bool {
     intent
         .parts()
@@ -116,12 +117,13 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
-        // The node applies what is concluded.
+        // `Conclude` is handled in the `node` module, and invalid requests are declined.
         _ => now(StepResponse::Declined),
     }
 }
 
-/// Acknowledges what was accepted once it is stored, and no other node reads under a lease. See rule 14 (read leases).
+/// Acknowledges an accepted intent or fence once it is stored and no other node holds a conflicting lease. See rule 14 (read
+/// leases).
 fn acknowledge(
     coordinator: &Coordinator,
     accepted: Result<Ticket, Rejection>,
@@ -145,7 +147,8 @@ fn acknowledge(
     })
 }
 
-/// Grants terms, then reads intents, then rows: an intent is removed only after its deltas are applied.
+/// Serves a takeover: grants the terms, then reads intents, then row digests. This order misses no write, since an intent is
+/// removed only after it is applied.
 async fn gather(
     coordinator: &Coordinator,
     from: NodeId,
@@ -190,7 +193,7 @@ async fn relay(
     request: bytes::Bytes,
 ) -> Option<StepResponse> {
     let mut request = StepRequest::from_bytes(request).ok()?;
-    // The pieces of a gathered intent would be lent to this node, and not to the sender.
+    // `Gather` cannot be relayed: only this node, not the sender, could fetch the large intents in its response.
     let may_pass = !matches!(
         request,
         StepRequest::Relay { .. } | StepRequest::Gather { .. }
@@ -236,8 +239,8 @@ pub(super) async fn apply(
     Ok(())
 }
 
-/// Leaves out the rows with a patch whose base has been superseded here, as by an unfenced write. No retry could apply it. Its dot
-/// stays unseen, so a sync brings its result if any replica has that.
+/// Drops the rows whose patch can never apply because its base version was superseded, for example by an unfenced write. The
+/// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
 pub fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
     let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
@@ -250,7 +253,7 @@ pub fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let overtaken: BTreeSet<_> = overtaken.collect();
     if !overtaken.is_empty() {
         delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // Without rows this would count as a dot to gain.
+        // If no rows remain, `first` would be added to the clock as a seen dot.
         delta.first = None;
     }
 }

@@ -7,7 +7,7 @@
 //!       └─ a row is missing         └─ others have issued dots since: evaluate with the reserved ones
 //! ```
 //!
-//! It first tries all locks at once. If one is taken, it releases all, and waits for them in order.
+//! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ use crate::replication::{Coordinator, Finished, Started, Task};
 /// A step takes about this many times the bytes of its rows: for its draft, its deltas and its intents.
 const MEMORY_FACTOR: usize = 8;
 
-/// How often the busiest scripts have run across coordinators, at least (the Misra-Gries summary).
+/// Lower bounds on how often the most frequent scripts have run across coordinators (a Misra-Gries summary).
 #[derive(Default)]
 pub(super) struct SpanningScripts(Mutex<BTreeMap<Bytes, u64>>);
 
@@ -74,12 +74,12 @@ impl SpanningScripts {
     }
 }
 
-/// What the tries at a step have found out.
+/// The state that carries over between tries at a step.
 struct Plan {
-    /// The head rows of the keys that it uses.
+    /// The head rows of the keys that the step uses.
     heads: BTreeSet<Bytes>,
     mode: Mode,
-    /// Whether it waits for its locks.
+    /// Whether to wait for locks instead of only trying them.
     waits: bool,
     deadline: LockDeadline,
 }
@@ -94,15 +94,15 @@ struct Run<'a> {
     noted: Noted,
 }
 
-/// The result of an evaluation that has missed no row.
+/// The result of an evaluation for which all rows were available.
 struct Evaluated {
     answer: Answer,
     changes: BTreeMap<Region, RegionChanges>,
-    /// The head rows of the collections that it has changed.
+    /// The head rows of the changed collections.
     heads: Vec<Bytes>,
 }
 
-/// Runs a step to its end, even if its client leaves.
+/// Runs a step to completion, even if its client disconnects.
 pub(super) fn start(
     coordinator: &Arc<Coordinator>,
     home: Region,
@@ -169,7 +169,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     }
 }
 
-/// One try at a step whose runner has its locks already, and that uses the keys of these head rows.
+/// Makes one try at a step on the keys of `heads`, with a runner that already holds its locks.
 pub(super) async fn run_locked(
     coordinator: &Arc<Coordinator>,
     runner: Runner<'_>,
@@ -206,7 +206,7 @@ impl Run<'_> {
             .map(|row| Query::Row { row: row.clone() })
             .collect();
         self.read(named, self.plan.waits).await?;
-        // A client that is told UNKNOWN from now on cannot read past the step.
+        // Check the deadline after locking. A client that gets `UNKNOWN` later cannot read the keys until the step has ended.
         coordinator.evaluator.check_time(self.task)?;
         trace::note(Step::Locked);
         let term = self
@@ -240,7 +240,8 @@ impl Run<'_> {
                     self.plan.heads.len(),
                 );
                 self.read(missing, false).await?;
-                // Only a new lock needs a new reservation. Dots are part of some row keys, so new ones may miss again.
+                // Reserve dots again only after locking a new key. Some row keys contain dots, so new dots could cause new
+                // missing rows.
                 if self.plan.heads.len() > keys {
                     coordinator.evaluator.check_time(self.task)?;
                     reserved.clear();
@@ -255,7 +256,7 @@ impl Run<'_> {
                     .publish_noted(std::mem::take(&mut self.noted));
                 return Ok(round::finished_with(self.task, evaluated.answer));
             }
-            // A read has to delete the expired keys that it has met.
+            // A read that deletes expired keys must restart with exclusive locks.
             if std::mem::replace(&mut self.plan.mode, Mode::Exclusive) == Mode::Shared {
                 return Err(Ended::Contended);
             }
@@ -286,11 +287,12 @@ impl Run<'_> {
         )))
     }
 
-    /// Has the coordinators of these queries lock their keys and answer them.
+    /// Sends each query to its key's coordinator, which locks the key and returns the rows.
     async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), Ended> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
-            // A further key may have been written since its region's dots were read, and the draft's must come after those.
+            // A newly locked key may have been written since its region's dot counter was read. Read the counter again, so that
+            // the draft's dots come later.
             if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
                 && let Some(region) =
                     RowKey::region_of(query.row(), self.coordinator.replica.partitions())
@@ -327,7 +329,7 @@ impl Run<'_> {
         Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?)
     }
 
-    /// The participant for a row.
+    /// Returns the node that coordinates a row in this step.
     fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, Ended> {
         let coordinator = self.coordinator;
         let region =
@@ -407,7 +409,7 @@ impl Run<'_> {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
-        // The sender of an attempt looks for its step in the home region.
+        // After a lost reply, the forwarding node searches the first key's region for the step, so that region needs a part.
         let needs_home = options.attempt.is_some() && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {

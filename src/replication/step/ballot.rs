@@ -32,12 +32,12 @@ use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, Finished, Need};
 
-/// The parts that this node has proposed or is about to, by the first of each ballot, and whether they are chosen.
+/// The open ballots, keyed by their first part: the parts that this node is proposing, and whether a majority has stored them.
 #[derive(Default)]
 pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
 
 impl Ballots {
-    /// Whether a part is chosen, if its ballot is open.
+    /// Returns whether a majority has stored a part; `None` if no open ballot contains it.
     pub fn is_chosen(&self, part: &Part) -> Option<bool> {
         let open = self.0.lock();
         open.values()
@@ -48,33 +48,33 @@ impl Ballots {
 
 /// Why a step is not known to have committed.
 pub(super) enum Failure {
-    /// It never will, and may be run again.
+    /// The step will never commit, and may be retried.
     Aborted,
-    /// It never will, because this node's store has refused it.
+    /// The step will never commit, because the local store refused it.
     Fault(Fault),
-    /// It may have.
+    /// The step may have committed.
     Unknown(WriteError),
 }
 
-/// This node's parts of a step. Dropped before it is concluded, it leaves them to a takeover.
+/// Replicates this node's parts of a step. If it is dropped before the outcome is known, the next takeover decides them.
 pub(super) struct Ballot {
     coordinator: Arc<Coordinator>,
     first: Option<Part>,
     proposals: Vec<Proposal>,
     is_undecided: bool,
     began: Instant,
-    /// How many commands it stands for.
+    /// The number of commands in the step.
     commands: usize,
-    /// The tracking client that has sent all of them.
+    /// The tracking client that sent all the step's commands, if there is one.
     pub writer: Option<WriterId>,
 }
 
-/// An intent on its way to the owners.
+/// An intent that is being replicated to the owners.
 struct Proposal {
     intent: Arc<Intent>,
-    /// Empty until they are decoded.
+    /// Empty until decoded from the intent.
     deltas: Vec<Delta>,
-    /// Also keeps a change of owners waiting.
+    /// Holding the view also delays ownership changes.
     view: Arc<ClusterView>,
     /// One region for each set of owners. There are several only if the runner has another layout.
     regions: SmallVec<[Region; 1]>,
@@ -84,13 +84,13 @@ struct Proposal {
     stored: Nodes,
 }
 
-/// The reply to a write whose outcome is not known.
+/// Returns the reply to a write whose outcome is not known.
 pub(super) fn unknown(why: &WriteError) -> Finished {
     metrics::UNKNOWN_OUTCOMES.increment();
     Finished::unknown(why)
 }
 
-/// Makes an intent for each set of owners, of deltas of a step that has `all` these parts.
+/// Groups a step's deltas into one intent per set of owners. `all` lists every part of the step.
 pub(super) fn pack(
     coordinator: &Coordinator,
     deltas: Vec<(Part, Delta)>,
@@ -131,7 +131,7 @@ pub(super) fn pack(
     groups.into_values().map(intent).collect()
 }
 
-/// Commits and applies a step whose parts, in ascending order, are all this node's.
+/// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part.
 pub(super) async fn commit(
     coordinator: &Arc<Coordinator>,
     deltas: Vec<(Part, Delta)>,
@@ -154,7 +154,7 @@ pub(super) async fn commit(
 }
 
 impl Ballot {
-    /// Announces parts, in ascending order, before any other node learns of them.
+    /// Registers sorted parts as pending. Must be called before any other node learns of them.
     pub fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
         let first = parts.first().copied();
         if let Some(first) = first {
@@ -176,11 +176,11 @@ impl Ballot {
         }
     }
 
-    /// Has the owners store the intents, and returns once all are chosen.
+    /// Sends the intents to the owners, and returns once a majority has stored each.
     pub async fn propose(&mut self, intents: Vec<(Intent, Vec<Delta>)>) -> Result<(), Failure> {
         let coordinator = self.coordinator.clone();
         for (intent, deltas) in intents {
-            // A part that was stored nowhere is never chosen.
+            // If the local store rejects an intent, it is never sent, so the step can safely abort.
             let failure = match Proposal::begin(&coordinator, intent, deltas) {
                 Ok(proposal) => {
                     self.proposals.push(proposal);
@@ -275,7 +275,7 @@ impl Ballot {
         Ok(copies.into_iter().next().unwrap_or_default())
     }
 
-    /// Has the next command in these regions wait for a takeover.
+    /// Gives up the terms of the step's regions, so that the next command triggers a takeover.
     fn resign(&self) {
         for part in self.proposals.iter().flat_map(|it| it.intent.parts()) {
             self.coordinator.steps.fences.resign(part.region, part.term);
@@ -285,7 +285,7 @@ impl Ballot {
 
 impl Drop for Ballot {
     fn drop(&mut self) {
-        // In this order: under a fence of its own term, a part without a ballot counts as rejected.
+        // Resign before removing the ballot: while the term is held, a part without a ballot is reported as rejected.
         if self.is_undecided {
             self.resign();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
@@ -362,7 +362,7 @@ impl Proposal {
         })
     }
 
-    /// Takes answers until they are `enough`, and returns whether they are.
+    /// Collects responses until `enough` holds. Returns false on timeout, on deposal, or if too few owners accept.
     async fn collect(
         &mut self,
         coordinator: &Coordinator,
@@ -427,7 +427,8 @@ impl Proposal {
         acceptor::apply(coordinator, &self.deltas, writer).await
     }
 
-    /// Waits for more copies than a majority. If the owners do not give them, stand-ins may: then it returns the nodes.
+    /// Waits for a quorum larger than a majority. If the owners do not provide it, sends the deltas again, to stand-ins too, and
+    /// returns the nodes that stored them.
     async fn reach(
         &mut self,
         coordinator: &Arc<Coordinator>,
@@ -493,14 +494,15 @@ impl Proposal {
         }
     }
 
-    /// Goes on after the reply: concludes a large intent at the slower owners, and leaves hints for those that missed it.
+    /// Continues in the background: sends a large intent's outcome to slower owners, and stores hints for owners that missed the
+    /// intent.
     fn finish(mut self, coordinator: &Arc<Coordinator>, has_hints: bool) {
         let region = self.intent.id.region;
         let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
         if !needs_hints && !self.intent.is_large() {
             return;
         }
-        // What is dropped here, a sync heals.
+        // Hints are skipped for large deltas and under overload; anti-entropy then repairs the owner.
         let weight = self.deltas.iter().map(Delta::weight).sum();
         let entered = (needs_hints && weight <= COUNTED_FROM)
             .then(|| coordinator.behind.enter(weight))

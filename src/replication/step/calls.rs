@@ -20,7 +20,6 @@ use crate::peer::{Request, Response, StepRequest, StepResponse};
 use crate::replication::Coordinator;
 use crate::storage::Ticket;
 
-/// An answer that is on its way.
 pub type Pending = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
@@ -76,7 +75,7 @@ pub async fn ask(
     }
 }
 
-/// Answers `Done` once the store has a submission, if this node counts in quorums.
+/// Returns `Done` once the ticket's commit is stored, unless this node is excluded from quorums.
 pub fn stored(
     coordinator: &Coordinator,
     ticket: Ticket,
@@ -99,12 +98,12 @@ pub fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
         return false;
     };
     metrics::DEPOSALS.increment();
-    // If storing them fails, a peer will report them again.
+    // If storing the terms fails, a peer will report them again.
     let _ = coordinator.replica.terms().grant(terms);
     true
 }
 
-/// Replaces the large pieces of intents by loans to a peer.
+/// Replaces the large pieces of intents with references (loans) that `peer` can fetch.
 pub fn lend(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
     let lend = |it: &mut Intent| {
         coordinator
@@ -114,7 +113,7 @@ pub fn lend(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> 
     intents.iter_mut().try_for_each(lend)
 }
 
-/// Fetches the pieces that a peer has lent. Returns whether all have arrived.
+/// Fetches the intent pieces that a peer sent by reference. Returns whether all arrived.
 pub async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> bool {
     for intent in intents {
         let known = coordinator.replica.intents().get(&intent.id);
@@ -131,7 +130,7 @@ pub async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Inten
     true
 }
 
-/// Decodes the deltas of an intent; those of a large one off the threads that serve sockets.
+/// Decodes an intent's deltas, on a blocking thread if the intent is large.
 pub async fn deltas_of(coordinator: &Coordinator, intent: &Intent) -> Result<Vec<Delta>, Fault> {
     if !intent.is_large() {
         return intent.deltas();

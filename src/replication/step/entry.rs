@@ -36,13 +36,13 @@ use crate::replication::write::check_quorum;
 use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::ring::Token;
 
-/// Each reroute is polled from within the one before it, and so takes room on the thread's stack.
+/// Bounds stack use, because each reroute is polled from within the previous one.
 const MAX_REROUTES: u32 = 32;
 
 pub const LOCKED: &str = "another command keeps these keys locked";
 pub(super) const NO_TAKEOVER: &str = "no node could take over these keys in time";
 
-/// The keys that a task names, each with its database.
+/// Returns the keys that a task names, each with its database.
 pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
     let mut keys = Vec::new();
     for (db, call) in transaction::calls_of(task) {
@@ -52,7 +52,7 @@ pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
             .positions(call.args)
             .into_iter()
             .filter_map(|at| call.args.get(at));
-        // A script without keys names the empty one.
+        // Skip the empty placeholder key of a script without keys.
         keys.extend(
             named
                 .filter(|key| !key.is_empty() || !script::is(call.spec))
@@ -63,7 +63,7 @@ pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
     keys
 }
 
-/// The region whose coordinator runs a step: that of its first key.
+/// Returns the region whose coordinator runs a step: that of its first key.
 pub fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
     match named_keys(task).first() {
         Some((db, key)) => coordinator.region_of(*db, key),
@@ -71,7 +71,7 @@ pub fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
     }
 }
 
-/// The locks of the keys that a task names.
+/// Returns the lock ids of a task's declared keys.
 pub fn key_ids(task: &Task) -> KeyIds {
     match task.spec.keys.single(&task.args) {
         Some(key) => KeyIds::from_slice(&[KeyId(task.db, Token::of(key))]),
@@ -82,7 +82,7 @@ pub fn key_ids(task: &Task) -> KeyIds {
     }
 }
 
-/// Whether the quorum of a read or a write need not meet those of all others.
+/// Returns whether a read or write quorum is too small to intersect every write quorum.
 pub fn is_weak(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -100,7 +100,7 @@ pub fn is_weak(
     }
 }
 
-/// Whether a read or a write may go on unfenced where a region has no majority.
+/// Returns whether a read or write may proceed unfenced when no majority of the region's owners is available.
 pub(super) fn may_go_unfenced(
     coordinator: &Coordinator,
     region: Region,
@@ -116,7 +116,7 @@ pub(super) fn may_go_unfenced(
         || !is_strict && view.has_stand_ins(region)
 }
 
-/// The error of a command that has waited for too long. The sender of a forwarded one may send it again.
+/// Returns the error for a command that timed out before it ran. For a forwarded command, the error allows a resend.
 pub(super) fn timed_out(task: &Task, why: &str) -> Finished {
     match task.until_ms {
         Some(_) => CommandError::from(Obstacle::TooLate).into(),
@@ -124,7 +124,7 @@ pub(super) fn timed_out(task: &Task, why: &str) -> Finished {
     }
 }
 
-/// The error of a command whose region has no majority.
+/// Returns the error of a command whose region has no majority.
 pub(super) fn no_majority(coordinator: &Coordinator, region: Region, task: &Task) -> Finished {
     let view = coordinator.view.load();
     let need = coordinator
@@ -149,7 +149,7 @@ pub fn start(
 ) -> Started {
     let options = task.step_options();
     let is_read = matches!(task.spec.in_step(), Handler::Read(_));
-    // A read that has met damage at its coordinator must not depose it.
+    // A read that was redirected here because of damaged data must not depose the real coordinator.
     let is_detour = is_read && task.hops > MAX_HOPS;
     if !view.has_steps()
         || !options.any_keys
@@ -157,7 +157,7 @@ pub fn start(
     {
         return start_unfenced(coordinator, view, region, task, None);
     }
-    // A term is confirmed by the owners in force, so a read does not need the pending ones.
+    // The current owners confirm a term, so a read does not need the pending owners.
     let can_confirm = || {
         let owners = view.ring.owners_of(region);
         owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
@@ -185,7 +185,8 @@ pub fn start(
             if let Some(finished) = coordinator.reader.read_if_leased(view, region, &task, read) {
                 return Started::Done(finished);
             }
-            // While leases are on their way, a round has the term confirmed once for all its reads.
+            // If leases are enabled but not yet held, the read joins a round instead, which confirms the term once for all its
+            // reads.
             if !coordinator.leases.is_on() {
                 return read_confirmed(coordinator, view, region, task, term);
             }
@@ -194,7 +195,7 @@ pub fn start(
     start_locked(coordinator, view, region, task)
 }
 
-/// Whether a read wants to know which replicas have answered, or wants more of them than a majority.
+/// Returns whether a read must query replicas, because it uses `REPORT` or an R above a majority.
 fn asks_for_replicas(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -268,7 +269,7 @@ fn read_confirmed(
         };
         let is_confirmed = takeover::confirm(&coordinator, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
-            // A collection may change faster than it can be compared with a peer's.
+            // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
             (true, true)
                 if !asks_for_replicas(&coordinator, &coordinator.view.load(), region, &task) =>
             {
@@ -286,7 +287,8 @@ fn read_confirmed(
     }))
 }
 
-/// Starts a task of one region without an intent, once no step has its keys. A read has `term` confirmed.
+/// Starts a single-region task without an intent, once no step holds its keys. If `term` is given, the task is a read, and
+/// confirms that term afterwards.
 fn start_unfenced(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
@@ -357,7 +359,7 @@ pub async fn lock(
         .ok()
 }
 
-/// Takes a place in the queue for locks.
+/// Queues a lock request.
 pub(super) fn queue(
     coordinator: &Arc<Coordinator>,
     keys: KeyIds,
@@ -421,8 +423,8 @@ fn after_takeover(
     }))
 }
 
-/// Whether this node may answer a read without a majority: it has every committed step, as one of two owners, or every
-/// acknowledged one, and the client has asked for no more. No intent here may change what the read finds.
+/// Returns whether this node may serve a read with R = 1 without a majority. It must be one of at most two owners, and so have
+/// every committed step, or the client must have requested R = 1. The region must have no pending intents.
 fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
     let owners = coordinator.view.load().ring.owner_count(region);
     coordinator.quorums.read(task, owners).replicas == 1
@@ -435,7 +437,7 @@ fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
             .is_empty()
 }
 
-/// Routes a task again of which nothing was done, in its turn if it has one.
+/// Routes a task again that has had no effect. With a `turn`, first waits for earlier pipelined writes to its keys.
 pub(super) fn reroute(
     coordinator: &Arc<Coordinator>,
     mut task: Task,
@@ -463,8 +465,8 @@ pub(super) fn reroute(
     }))
 }
 
-/// Whether a client's command has to wait for [followed](Task::is_followed) writes that were queued here, although it
-/// would not join their queue itself.
+/// Returns whether a command must explicitly wait for earlier [pipelined](Task::is_followed) writes, because it would bypass the
+/// lock queue that orders them.
 #[inline]
 pub fn has_to_follow(
     coordinator: &Coordinator,
@@ -476,7 +478,7 @@ pub fn has_to_follow(
     let joins_queue = || {
         view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
     };
-    // In this order, since a write joins the rerouted ones before it releases its lock.
+    // Check the locks first, since a write registers as rerouted before it releases its lock.
     Rerouted::concerns(task)
         && (steps.rerouted.followed.load(Ordering::SeqCst) > 0
             && !joins_queue()
@@ -484,7 +486,7 @@ pub fn has_to_follow(
             || steps.rerouted.is_in_use())
 }
 
-/// Starts a task after the writes that it [has to follow](has_to_follow).
+/// Starts a task after the earlier pipelined writes to its keys. See [`has_to_follow`].
 pub fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
     task.is_followed = false;
     let (coordinator, began) = (coordinator.clone(), Instant::now());
@@ -506,17 +508,17 @@ pub fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
 
 type TurnEnd = Shared<oneshot::Receiver<()>>;
 
-/// Keeps the order of a pipeline when this node stops coordinating its key. A followed write is sent on only after the one before
-/// it has ended, and so are all commands that came behind it.
+/// Preserves pipeline order when this node stops coordinating a key. Each command is forwarded only after the earlier pipelined
+/// writes to its keys have finished.
 #[derive(Default)]
 pub(super) struct Rerouted {
-    /// How many followed writes are queued or in a round.
+    /// The number of pipelined writes that are queued or running.
     pub followed: AtomicUsize,
-    /// Of each key, the end of the last turn.
+    /// For each key, resolves when its last rerouted write has finished.
     last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
 }
 
-/// A place in that order. It ends when this is dropped.
+/// A position in the order of rerouted commands. Dropping it lets the next command proceed.
 pub(super) struct Turn {
     after: Vec<TurnEnd>,
     _end: oneshot::Sender<()>,
@@ -528,12 +530,12 @@ impl Rerouted {
         task.hops == 0 && !task.step.as_ref().is_some_and(|it| it.has_turn)
     }
 
-    /// Each turn has a reference to the table.
+    /// Returns whether any `Turn` exists; each holds a reference to the table.
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.last) > 1
     }
 
-    /// Whether a task has to wait for a rerouted write.
+    /// Returns whether a task has to wait for a rerouted write.
     pub fn holds_up(&self, task: &Task) -> bool {
         self.is_in_use() && Rerouted::concerns(task) && {
             let last = self.last.lock();
@@ -544,7 +546,7 @@ impl Rerouted {
         }
     }
 
-    /// The turn of a task that is rerouted, if it needs one.
+    /// Returns a position among the rerouted commands, if the task's order must be preserved.
     pub fn turn_of(&self, task: &Task) -> Option<Turn> {
         (task.is_followed || self.holds_up(task)).then(|| {
             let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());

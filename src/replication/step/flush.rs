@@ -18,13 +18,13 @@ use crate::peer::Action;
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
-/// Clears those `regions` whose writes are steps, takes them out, and returns the dots of the clears.
+/// Clears those `regions` whose writes are steps, and removes them from the list. Returns the dots of the range tombstones.
 pub async fn clear(
     coordinator: &Arc<Coordinator>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
-    // Owners that stall under load are taken for dead. If that interrupts the first attempt, they get time to come back.
+    // Owners that stall under load may be marked as down. If that aborts the first try, give them time to return.
     let mut patient_until = None;
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
@@ -53,7 +53,7 @@ pub async fn clear(
     }
 }
 
-/// Whether a region is cleared by a step: its database's writes are, and no stand-ins have to serve it now.
+/// Returns whether a step clears the region: W is a majority, and stand-ins are not needed.
 fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
     let need = coordinator.quorums.write_all(region.db, owners);
@@ -63,7 +63,7 @@ fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> b
         && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
 }
 
-/// Locks all keys at the coordinators of these regions. The runner then knows the regions that were ever written.
+/// Locks all keys at the coordinators of these regions. Afterwards `runner` lists the regions that were ever written.
 pub(super) async fn lock_all(
     coordinator: &Coordinator,
     runner: &mut Runner<'_>,
@@ -94,7 +94,7 @@ pub(super) async fn lock_all(
             .map(|(node, regions)| (*node, action(regions.clone())))
             .collect()
     };
-    // No node is to stand still while another takes its regions over.
+    // Finish all takeovers first, so that no node holds its locks while it waits for another's takeover.
     runner
         .act(actions(|regions| Action::TakeOver { regions }))
         .await?;

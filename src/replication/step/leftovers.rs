@@ -1,5 +1,5 @@
-//! A node that is left alone, or meets a node of 0.2.0, changes rows without key locks. Commands first wait for the steps that
-//! were open by then, whose deltas build on the rows as they were. See rule 16 (one step).
+//! When a cluster shrinks to one node or gains a 0.2.0 member, writes stop using key locks. Commands first wait for the steps
+//! that were still open (leftovers), whose deltas assume unchanged rows. See rule 16 (one step).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,26 +16,26 @@ use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, Started, Task};
 
-/// Whether there may be steps from before a view without them.
+/// Returns whether steps may still be open although the current view disables steps.
 #[inline]
 pub fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
     !view.has_steps() && coordinator.steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
-/// Whether a task has to wait for such a step.
+/// Returns whether a task must wait for a step that began before steps were disabled.
 #[inline]
 pub fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
     may_exist(coordinator, view) && task.db != Db::OWN && concern_task(coordinator, view, task)
 }
 
-/// Whether such a step may change a region.
+/// Returns whether a step that began before steps were disabled may change the region.
 pub fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     may_exist(coordinator, view)
         && (concern(coordinator, view, |it| it == region)
             || coordinator.steps.locks.has_doubts_in(region))
 }
 
-/// Starts a task when it is no longer [held up](hold_up).
+/// Starts a task once the open steps that [block it](hold_up) have ended.
 pub fn wait(
     coordinator: &Arc<Coordinator>,
     mut task: Task,
@@ -68,17 +68,18 @@ fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> b
     }) || locks.is_busy(|| keys)
 }
 
-/// Whether a step still runs here, or these regions have an intent whose keys are not locked yet. Notes if nothing is left.
+/// Returns whether a step is still running, or a selected region has an intent whose keys are not yet locked. Clears
+/// `may_have_leftovers` if no open step remains.
 fn concern(
     coordinator: &Coordinator,
     view: &ClusterView,
     is_meant: impl Fn(Region) -> bool,
 ) -> bool {
     let steps = &coordinator.steps;
-    // In this order, since a step stores its intent or is rerouted before it releases its locks.
+    // Check the locks first, since a step stores its intent or is rerouted before it releases them.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
     let mut intents = coordinator.replica.intents().all();
-    // Beside other nodes, writes are unfenced now, and merge with what other coordinators have left.
+    // Only a single node waits for intents. In a cluster, unfenced writes merge with the intents of other coordinators.
     intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
     if !has_locks && intents.is_empty() && !steps.rerouted.is_in_use() {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);

@@ -22,22 +22,22 @@ use crate::ring::partition::Partitions;
 /// The keys of a command.
 pub type KeyIds = SmallVec<[KeyId; 2]>;
 
-/// Whom a lock keeps out.
+/// The lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Writers of its keys.
+    /// Excludes writers of the keys.
     Shared,
-    /// All others that use its keys.
+    /// Excludes readers and writers of the keys.
     Exclusive,
-    /// All others.
+    /// Locks all keys of this coordinator exclusively.
     Everything,
 }
 
 pub(super) struct Locks {
     table: Mutex<Table>,
-    /// Spares a read the table while nothing is written.
+    /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
-    /// Notified when a waiter may be able to go on.
+    /// Notified when a waiter may be able to get its locks.
     pub changed: Notify,
 }
 
@@ -48,11 +48,11 @@ struct Table {
     /// The keys of intents whose outcome this node does not know, by region and intent.
     doubts: BTreeMap<Region, BTreeMap<Part, KeySet>>,
     guards: usize,
-    /// How many hold or want [`Mode::Everything`], and whether one holds it.
+    /// The number of holders and waiters for [`Mode::Everything`], and whether it is held.
     everything: (usize, bool),
-    /// The last number of a guard or of a pass over the queue.
+    /// The last sequence number assigned to a guard or to a pass over the queue.
     last: u64,
-    /// How many [turns](Waiter::Turn) have come.
+    /// The number of [`Waiter::Turn`] lock requests granted so far.
     turns: u64,
     has_dispatcher: bool,
 }
@@ -67,23 +67,23 @@ struct Entry {
     blocked_in: u64,
 }
 
-/// Tokens are hashes already.
+/// A cheap hasher, sufficient because tokens are already hashes.
 #[derive(Default)]
 struct TokenHasher(u64);
 
-/// A place in the queue.
+/// An entry in the lock queue: a command to batch into a round, or a plain lock request.
 pub(super) enum Waiter {
     Job(Box<Job>),
     Turn(KeyIds, Mode, oneshot::Sender<Guard>),
 }
 
-/// What one pass over the queue has taken out of it.
+/// The waiters that one pass has removed from the lock queue.
 #[derive(Default)]
 pub(super) struct Pass {
     pub rounds: Vec<Round>,
     pub turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub expelled: Vec<Job>,
-    /// Whether waiters are left. If not, the next one starts a new dispatcher.
+    /// Whether waiters remain. If not, the dispatcher exits, and the next waiter starts a new one.
     pub goes_on: bool,
 }
 
@@ -115,7 +115,7 @@ impl Locks {
         })
     }
 
-    /// Whether a read of these keys has to queue.
+    /// Returns whether a read of these keys has to queue.
     #[inline]
     pub fn is_busy(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
@@ -124,17 +124,17 @@ impl Locks {
         }
     }
 
-    /// Whether any key is held, waited for or in doubt.
+    /// Returns whether any key is locked, requested, or held by an undecided intent.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::SeqCst)
     }
 
-    /// Whether any key is held.
+    /// Returns whether any key is held.
     pub fn has_holders(&self) -> bool {
         self.table.lock().guards > 0
     }
 
-    /// Locks keys that nobody holds or waits for.
+    /// Locks keys if they have no conflicting holder and no waiter.
     pub fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
         self.with(|table| {
             table.is_free(keys, mode).then(|| {
@@ -165,8 +165,8 @@ impl Locks {
         !has_dispatcher
     }
 
-    /// Gives their keys to all waiters that can have them, and takes out the jobs that `gives_up`. A job that `is_urgent` goes ahead of steps
-    /// across coordinators: they take long, and can wait for longer.
+    /// Grants locks to all eligible waiters, and removes the jobs for which `gives_up` is true. Urgent jobs overtake steps across
+    /// coordinators, which hold locks longer and can wait longer.
     pub fn pass(
         self: &Arc<Self>,
         is_urgent: impl Fn(&Job) -> bool,
@@ -174,7 +174,7 @@ impl Locks {
     ) -> Pass {
         self.with(|table| {
             let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
-            // With all jobs before it, which keeps the order of pipelines.
+            // Move all earlier jobs forward with the urgent one, to preserve pipeline order.
             if let Some(last) = table.queue.iter().rposition(goes_first) {
                 table.queue.make_contiguous()[..=last]
                     .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));
@@ -219,12 +219,12 @@ impl Locks {
         })
     }
 
-    /// A number that grows while steps across coordinators get their locks.
+    /// Returns the number of queued lock requests granted so far. Waiters use it to detect progress.
     pub fn turns(&self) -> u64 {
         self.table.lock().turns
     }
 
-    /// Keeps all steps from these keys until [`Locks::end_doubt`].
+    /// Locks the keys of an intent whose outcome is unknown, until [`Locks::end_doubt`].
     pub fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
         self.with(|table| table.doubts.entry(region).or_default().insert(id, keys));
     }
@@ -255,12 +255,12 @@ impl Locks {
         self.table.lock().doubts.contains_key(&region)
     }
 
-    /// The regions with keys that are locked until the outcome of an intent is known.
+    /// Returns the regions with keys that are locked until the outcome of an intent is known.
     pub fn doubted_regions(&self) -> Vec<Region> {
         self.table.lock().doubts.keys().copied().collect()
     }
 
-    /// No guard may be dropped inside `change`.
+    /// Runs `change` under the table's mutex. Dropping a guard inside `change` would deadlock.
     fn with<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.lock();
         let changed = change(&mut table);
@@ -284,7 +284,7 @@ impl Table {
                 })
     }
 
-    /// Whether no key is in doubt, and the entry of each `admits` one more.
+    /// Returns whether the keys can be locked: no undecided intent holds one, and `admits` accepts each key's entry.
     fn admits(&self, keys: &[KeyId], mode: Mode, mut admits: impl FnMut(&Entry) -> bool) -> bool {
         let mut admits =
             |entry: &Entry| (mode == Mode::Shared || entry.readers == 0) && admits(entry);
@@ -299,7 +299,7 @@ impl Table {
             && self.admits(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
     }
 
-    /// Gives a waiter its keys in the pass of this `number`, or returns it.
+    /// Tries to grant a waiter its locks during pass `number`. Returns the waiter if it must keep waiting.
     fn offer(
         &mut self,
         locks: &Arc<Locks>,
@@ -308,7 +308,8 @@ impl Table {
         pass: &mut Pass,
     ) -> Option<Waiter> {
         let (keys, mode) = waiter.wants();
-        // The one guard that has some of its keys. Those of this pass have greater numbers, and have not begun.
+        // A job may join a round that holds some of its keys, if only one round does and it has not started. Such rounds were
+        // created in this pass, so their numbers exceed `number`.
         let mut holder = None;
         let may_go = self.admits(keys, mode, |entry| {
             entry.blocked_in != number
@@ -371,7 +372,7 @@ impl Table {
         }
     }
 
-    /// A waiter has left the queue.
+    /// Updates the waiter counts after a waiter has left the queue.
     fn leave(&mut self, keys: &[KeyId], mode: Mode) {
         self.everything.0 -= usize::from(mode == Mode::Everything);
         keys.iter()
@@ -404,7 +405,7 @@ impl Waiter {
 }
 
 impl Guard {
-    /// Makes sure that it holds all these keys, ahead of their waiters. Fails if another holds one, or one is in doubt.
+    /// Adds keys to this guard, ahead of their waiters. Returns false if another guard or an undecided intent holds one.
     pub fn extend(&mut self, keys: &[KeyId]) -> bool {
         if self.mode == Mode::Everything {
             return self
@@ -425,7 +426,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        /// Entries that an idle table keeps room for.
+        /// The capacity to which the table shrinks after a large step.
         const KEPT: usize = 4_096;
         let has_waiters = self.locks.with(|table| {
             for key in &self.keys {

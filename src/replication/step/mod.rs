@@ -1,4 +1,4 @@
-//! Steps in a cluster: commands, transactions and scripts that are isolated, and all or nothing, over any keys.
+//! Steps in a cluster: atomic, isolated commands, transactions and scripts over any keys.
 //!
 //! ```text
 //! lock the keys ─▶ evaluate ─▶ a majority of the owners stores the intent ─▶ apply ─▶ unlock, reply, have the owners apply
@@ -11,18 +11,18 @@
 //! | file | job |
 //! |---|---|
 //! | [`entry`] | chooses how a command runs at its coordinator |
-//! | [`locks`] | key locks, and the queue that collects commands into rounds |
+//! | [`locks`] | key locks, and the queue that batches commands into rounds |
 //! | [`round`] | runs commands whose keys have one coordinator |
-//! | [`across`], [`remote_rows`] | evaluate a step whose keys have several |
-//! | [`runner`], [`participant`] | commit it in two phases |
-//! | [`sloppy`] | keeps it whole where stand-ins replace the owners |
+//! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
+//! | [`runner`], [`participant`] | two-phase commit across coordinators |
+//! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
 //! | [`flush`], [`swap`] | `FLUSHDB` and `SWAPDB` as steps |
 //! | [`ballot`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
-//! | [`takeover`] | a new coordinator decides what its predecessors have left open |
-//! | [`verdict`] | any node finds the outcome of a step |
-//! | [`resend`] | a forwarded command is done once, even if its coordinator dies |
-//! | [`leftovers`] | open steps end before a node goes on without steps |
-//! | [`calls`] | sends the requests of all these |
+//! | [`takeover`] | resolves the unfinished steps of earlier coordinators |
+//! | [`verdict`] | determines the outcome of a step from any node |
+//! | [`resend`] | retries a forwarded write after a failover without applying it twice |
+//! | [`leftovers`] | waits for open steps after steps are disabled |
+//! | [`calls`] | sends the peer requests of steps |
 //!
 //! Single commands of one region with a weak quorum or through stand-ins, and clusters with a node of 0.2.0, take the
 //! unfenced [write path](super::write) instead.
@@ -57,7 +57,6 @@ use crate::model::Fault;
 use crate::model::intent::Intent;
 use crate::peer::StepOptions;
 
-/// The state of a node's steps.
 pub struct StepTables {
     locks: Arc<locks::Locks>,
     fences: takeover::Fences,
@@ -65,7 +64,7 @@ pub struct StepTables {
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::Running,
-    /// Begins at random, so that no other node or life has the same.
+    /// Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
     known_scripts: round::KnownScripts,
     spanning_scripts: across::SpanningScripts,
@@ -90,7 +89,7 @@ impl StepTables {
         }
     }
 
-    /// A number for an attempt or a step.
+    /// Returns a new id for an attempt or a step.
     fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
@@ -103,17 +102,17 @@ impl StepTables {
         }
     }
 
-    /// Whether keys are locked here until the outcome of this intent is known.
+    /// Returns whether keys are locked here until the outcome of this intent is known.
     pub fn awaits(&self, intent: &Intent) -> bool {
         self.locks.has_doubt(&intent.id)
     }
 
-    /// Whether this node is still proposing an intent, and so will conclude it itself.
+    /// Returns whether this node is still proposing an intent, and so will conclude it itself.
     pub fn is_proposing(&self, intent: &Intent) -> bool {
         self.ballots.is_chosen(&intent.id).is_some()
     }
 
-    /// The script or function that this node has run across coordinators most often, and how often at least.
+    /// Returns the script or function that this node has run across coordinators most often, with a lower bound on its count.
     pub fn busiest_spanning_script(&self) -> Option<(bytes::Bytes, u64)> {
         self.spanning_scripts.busiest()
     }
@@ -126,7 +125,7 @@ impl StepTables {
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
 pub fn forget(coordinator: &Coordinator, intent: &Intent, committed: bool) -> Result<(), Fault> {
-    // In this order, since a recall reads the intents first.
+    // Save the replies before removing the intent. A concurrent `Recall` request reads the intents first, and must not miss both.
     if committed {
         coordinator.steps.replies.keep(intent);
     }
@@ -135,23 +134,22 @@ pub fn forget(coordinator: &Coordinator, intent: &Intent, committed: bool) -> Re
     Ok(())
 }
 
-/// What a [`Task`] carries if it is more than a plain command on its first try.
+/// The extra state of a [`Task`]. It is not allocated for a plain command's first try.
 #[derive(Debug, Clone, Default)]
 pub struct StepState {
-    /// The part that is forwarded with it.
+    /// The options that are forwarded with the task.
     pub options: StepOptions,
-    /// When it gives up, once it has had to wait.
+    /// Fixed when the task is first rerouted.
     deadline: Option<Instant>,
-    /// How often it was routed again.
     reroutes: u32,
-    /// It uses a key that is not fenced here.
+    /// Whether the task uses a key in a region that this node has not fenced.
     spans: bool,
-    /// It has its turn among the [rerouted](entry::Rerouted) commands.
+    /// Whether the task is already ordered among the [rerouted](entry::Rerouted) commands.
     has_turn: bool,
 }
 
 impl StepState {
-    /// The state of a task that begins with these options.
+    /// Returns the state of a task that begins with these options.
     pub fn of(options: StepOptions) -> Option<Box<StepState>> {
         (options != StepOptions::default()).then(|| {
             Box::new(StepState {
@@ -171,7 +169,8 @@ impl Task {
         self.step.get_or_insert_default()
     }
 
-    /// When it stops waiting, if it began to wait at `began`. A forwarded command does so while its sender still listens.
+    /// Returns the deadline of a wait that starts at `began`. A forwarded command times out early enough to reply before its
+    /// sender does.
     fn deadline(&self, core: &CoordinatorCore, began: Instant) -> Instant {
         let own = self.step.as_ref().and_then(|it| it.deadline);
         let own = own.unwrap_or(began + STEP.of(core.timeout));
@@ -187,7 +186,7 @@ impl Task {
     }
 }
 
-/// Whether a deadline has passed, and no large work explains that.
+/// Returns whether a deadline has passed and no large operation in progress extends it.
 fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
     Instant::now() >= deadline && core.progress.later(None).is_none()
 }

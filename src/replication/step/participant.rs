@@ -1,5 +1,5 @@
-//! A coordinator's share of a step that [another one runs](super::runner): it locks and reads its keys, issues their dots, and
-//! replicates their intents. Each step has a task here, which takes the runner's actions in order.
+//! A participant in a two-phase commit that a [runner](super::runner) drives. It locks and reads its keys, issues their dots, and
+//! replicates their intents. One task per step handles the runner's actions in order.
 //!
 //! If the runner is gone, a participant that has not prepared releases its locks, and one that has finds the outcome itself.
 
@@ -32,7 +32,7 @@ use crate::replication::vetted::Vetted;
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
-/// A runner, and its number for a step.
+/// The runner's node, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
 
 type ActionRequest = (Action, oneshot::Sender<StepResponse>);
@@ -43,10 +43,10 @@ pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<Acti
 
 struct Participant {
     coordinator: Arc<Coordinator>,
-    /// Dropped before the locks: it may have to give up its fences first.
+    /// Declared before `guard`, so that an undecided ballot gives up its terms before the locks are released.
     ballot: Option<Ballot>,
     guard: Option<Guard>,
-    /// Its place in the queue, which it keeps between the runner's requests.
+    /// The pending lock request, which keeps its queue position between the runner's requests.
     place: Option<oneshot::Receiver<Guard>>,
     mode: Mode,
     quorum: Quorum,
@@ -54,9 +54,9 @@ struct Participant {
     terms: BTreeMap<Region, Term>,
     /// The digests of the collections that were read, by head row.
     digests: BTreeMap<Bytes, u128>,
-    /// The parts that it has reserved in regions without a majority.
+    /// The parts reserved in regions without a majority of owners.
     sloppy: Vec<Part>,
-    /// Keeps the rows of those regions that this node does not own.
+    /// Prevents handoff from dropping the regions that this node serves as a stand-in.
     pinned: Vec<Pinned>,
 }
 
@@ -157,7 +157,8 @@ impl Participant {
         }
     }
 
-    /// Notes the terms of regions, which it takes over if need be. Returns whether they are those that it has noted before.
+    /// Records this node's term for each region, taking the region over if needed. Returns false if that fails, or if a term has
+    /// changed during the step.
     async fn enter(
         &mut self,
         regions: &BTreeSet<Region>,
@@ -193,7 +194,7 @@ impl Participant {
         Ok(true)
     }
 
-    /// Locks keys, or returns why not. Only its first ones may be waited for, `until` a deadline.
+    /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `until` is set.
     async fn lock(&mut self, keys: &KeyIds, until: Option<Instant>) -> Option<StepResponse> {
         let (coordinator, locks) = (&self.coordinator, &self.coordinator.steps.locks);
         if let Some(guard) = &mut self.guard {
@@ -209,7 +210,8 @@ impl Participant {
                 .get_or_insert_with(|| entry::queue(coordinator, keys.clone(), self.mode));
             match timeout_at(deadline, place).await {
                 Ok(granted) => self.guard = granted.ok(),
-                // The step may hold keys at other nodes, so it does not wait for an outcome that cannot be found.
+                // Keep waiting only while the queue makes progress. The step may hold locks on other nodes, so it must not wait
+                // for an undecidable intent.
                 Err(_)
                     if locks.turns() > turns && !self.has_doubts()
                         || OutOfReach::find(coordinator)
@@ -229,7 +231,8 @@ impl Participant {
             .any(|region| self.coordinator.steps.locks.has_doubts_in(*region))
     }
 
-    /// A sloppy part that has not arrived may still do so, and extend a counter's share. See rule 3 (counters).
+    /// Releases the locks. If a part stored on stand-ins has not been applied here, it may still arrive and extend a counter
+    /// share, so that region's shares are closed. See rule 3 (counters).
     fn unlock(&mut self) {
         let replica = &self.coordinator.replica;
         for part in self
@@ -250,7 +253,7 @@ impl Participant {
                 self.coordinator.call_deadline(),
             )
             .await?;
-        // The takeover of one database may have replaced the term of another.
+        // Discard the recorded terms: a partition's databases share a term, so a later takeover may have replaced it.
         self.terms.clear();
         Ok(done_if(has_all))
     }
@@ -273,7 +276,7 @@ impl Participant {
         Ok(self.response(&regions, Vec::new())?)
     }
 
-    /// Locks the keys of queries and answers them.
+    /// Locks the keys of the queries, and reads the requested rows.
     async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
         let coordinator = self.coordinator.clone();
         let (replica, deadline) = (&coordinator.replica, coordinator.call_deadline());
@@ -319,7 +322,7 @@ impl Participant {
                 remote_rows::answer(rows, query, &mut found)?;
                 rows.head(&head)
             })?;
-            // Hints and syncs change rows without a lock. See also rule 12 (late versions).
+            // Abort if the key has changed: hints and syncs bypass key locks. See also rule 12 (late versions).
             let digest = cell.summary().map_or(0, KeySummary::digest);
             let is_late = |it: &Vetted| {
                 it.unsure_of(&cell)
@@ -386,7 +389,7 @@ impl Participant {
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
     }
 
-    /// What was `found`, with the terms and dots of these regions.
+    /// Builds a read response from `found` and each region's term and dot counter.
     fn response(
         &self,
         regions: &BTreeSet<Region>,
@@ -414,7 +417,8 @@ impl Participant {
         })
     }
 
-    /// The step has all its locks by now. So what it has only read may be released after this, and needs no part.
+    /// Reserves dots in the regions that the step writes. All locks are held at this point, so regions that were only read need
+    /// just their term confirmed, and no part.
     async fn reserve(
         &mut self,
         counts: BTreeMap<Region, u64>,
@@ -489,7 +493,7 @@ impl Participant {
         let reached = ballot.reach(quorum).await;
         self.coordinator.waiters.serve_heads(fed, blocking).await;
         if self.mode == Mode::Everything {
-            // A client that waits in a group that is gone is told so.
+            // Wake the clients that are blocked on a deleted consumer group.
             self.coordinator.waiters.repair_queues().await;
         }
         reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
@@ -507,7 +511,7 @@ impl Participant {
     }
 }
 
-/// The runner's next action; `None` once it no longer says that it is at work.
+/// Waits for the runner's next action. Returns `None` if the runner stops confirming that the step is running.
 async fn next_request(
     coordinator: &Arc<Coordinator>,
     (runner, step): StepId,

@@ -1,9 +1,9 @@
-//! The rows of other coordinators, as the source of a draft.
+//! Rows fetched from other coordinators, over which a draft is evaluated.
 //!
-//! Commands are synchronous, so a draft cannot wait for a row. It notes what is missing, and the step is evaluated again once that
-//! has arrived. Three things keep the number of evaluations small. A single missing row reads as absent for a while, so that one
-//! evaluation finds many of them. Each range asks for as much again as has arrived so far. And a collection is fetched whole once
-//! the evaluations have cost as much as that will.
+//! Commands are synchronous, so a draft cannot wait for a row. It records the missing rows, and the step is evaluated again after
+//! they are fetched. Three techniques limit the number of evaluations. Missing rows read as absent for a while, so that one
+//! evaluation discovers many. Range fetches double in size. A whole collection is fetched once the evaluations have cost as much
+//! as that fetch would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -26,47 +26,47 @@ use crate::model::{DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
 
-/// A collection of up to so many rows comes with its head row.
+/// A collection of up to this many rows is sent together with its head row.
 const SMALL: usize = 32;
 
-/// The least bytes that a query asks for.
+/// The minimum byte budget of a query.
 const LEAST_BYTES: usize = 64 << 10;
 
-/// How many reads an evaluation may make after its first miss, beside some for each argument and each row that has arrived.
+/// How many reads an evaluation may make after its first missing row. Each argument and fetched row adds to this allowance.
 const GUESSES: usize = 256;
 
-/// A round trip costs about as much as fetching so many rows.
+/// The cost of a round trip, expressed in fetched rows.
 const ROUND_TRIP: usize = 32;
 
-/// After so many evaluations, one that misses in a collection is likely to miss in the others too.
+/// After this many evaluations, a missing row in one collection also prefetches the step's other collections.
 const MANY_EVALUATIONS: usize = 6;
 
-/// What has arrived of the rows of a step's keys, all of which are locked.
+/// The rows fetched so far for a step's keys, all of which are locked.
 pub(super) struct RemoteRows {
     replica: Arc<Replica>,
     rows: BTreeMap<Bytes, Arc<Cell>>,
-    /// Disjoint ranges in which `rows` lacks nothing, as start and end.
+    /// The disjoint ranges that have been fetched completely, from start to end.
     known: BTreeMap<Bytes, Bytes>,
     /// The number of rows of each collection, by its head row.
     sizes: BTreeMap<Bytes, usize>,
-    /// The rows that have a rank, where all of a key and tag are here.
+    /// Rank indexes of the collections that have been fetched completely.
     orders: BTreeMap<Bytes, RankedRows>,
     ranks: BTreeMap<Bytes, u64>,
     at_ranks: BTreeMap<(Bytes, u64), Option<Bytes>>,
-    /// Of each paged value its row, and the bytes that have arrived with their offsets.
+    /// For each paged value: its row, and the fetched chunks with their offsets.
     pages: BTreeMap<u64, (Bytes, Vec<(usize, Bytes)>)>,
     pub digest_offsets: BTreeMap<Bytes, u128>,
     pub regions: BTreeMap<Region, (Term, DotSource)>,
-    /// The regions in which the step deletes the expired keys that it meets.
+    /// The regions in which the step deletes the expired keys that it encounters.
     pub reapable: BTreeSet<Region>,
-    /// The keys of the databases that are locked whole.
+    /// The key lists of databases that are locked entirely.
     pub listed: BTreeMap<Db, Vec<Bytes>>,
     pub bytes: usize,
-    /// What the last evaluation has missed.
+    /// Queries for the data that the last evaluation lacked.
     pub missing: BTreeSet<Query>,
     guesses: usize,
     evaluations: usize,
-    /// What all evaluations have cost, in rows.
+    /// The total cost of all evaluations, in rows.
     cost: usize,
     rng: Rng,
 }
@@ -95,7 +95,7 @@ impl RemoteRows {
         }
     }
 
-    /// Begins an evaluation. With the same `seed` it draws the same elements as the one before.
+    /// Begins an evaluation. With the same `seed`, commands pick the same random elements as in the previous one.
     pub fn rewind(&mut self, seed: u64, arguments: usize) {
         self.rng = Rng::new(seed);
         self.evaluations += 1;
@@ -147,7 +147,7 @@ impl RemoteRows {
         }
     }
 
-    /// The end of the known range that has `row`.
+    /// Returns the end of the fetched range that contains `row`.
     fn known_until(&self, row: &Bytes) -> Option<&Bytes> {
         self.known
             .range::<Bytes, _>(..=row)
@@ -156,7 +156,7 @@ impl RemoteRows {
             .filter(|end| *end > row)
     }
 
-    /// The order of the rows with this key and tag, if all are here.
+    /// Returns the rank index of the rows with the same key and tag as `row`, if all have been fetched.
     fn order_of(&mut self, row: &Bytes) -> Option<&RankedRows> {
         let (first, end) = RowKey::kin_of(row)?;
         self.known_until(&first).filter(|until| **until >= end)?;
@@ -171,7 +171,7 @@ impl RemoteRows {
         )
     }
 
-    /// Asks for all rows with the key and tag of one that is missing, and of other keys too, as far as that pays by now.
+    /// Requests the whole collection of a missing row, and possibly others, if that costs no more than the evaluations so far.
     fn ask_for_whole(&mut self, row: &Bytes) -> Option<()> {
         let (tag, mut budget) = (
             RowKey::split(row).filter(|_| !RowKey::is_head(row))?.0,
@@ -207,7 +207,7 @@ impl RemoteRows {
         Some(())
     }
 
-    /// Ends an evaluation that has gone on for long enough on guesses.
+    /// Counts a read. Stops the evaluation after too many speculative reads past a missing row.
     fn spend(&mut self) -> Result<(), Fault> {
         self.cost += 1;
         self.guesses = self
@@ -274,12 +274,12 @@ impl RemoteRows {
     }
 }
 
-/// The range of all rows with the key and tag of `from`.
+/// Returns the range of all rows with the key and tag of `from`.
 fn kin_or_all(from: &Bytes, to: &Bytes) -> Range<Bytes> {
     RowKey::kin_of(from).map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
 }
 
-/// Where a range goes on after `row`.
+/// Returns the bound at which a range scan resumes after `row`.
 fn beyond(row: &Bytes, descends: bool) -> Bytes {
     if descends { row.clone() } else { after(row) }
 }
@@ -372,7 +372,7 @@ impl RowSource for RemoteRows {
             .unwrap_or_default()
     }
 
-    /// A region is entered to read a row. If it is unknown, that read misses, and the draft is dropped.
+    /// An unknown region needs no valid context: the read that follows finds its row missing, and the draft is discarded.
     fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let dots = self
             .regions
@@ -484,7 +484,7 @@ pub(super) fn answer(
     Ok(())
 }
 
-/// Reads up to `limit` rows, and ends before a large value once it has loaded so many `bytes`.
+/// Reads up to `limit` rows. Stops before the next large value once `bytes` bytes of large values are loaded.
 fn read_range(
     source: &mut (impl RowSource + ReadText),
     (from, to): (Bytes, Bytes),
@@ -493,7 +493,7 @@ fn read_range(
 ) -> Result<Found, Fault> {
     let (mut rows, mut loaded) = (Vec::new(), 0);
     let mut next = Some(if descends { to.clone() } else { from.clone() });
-    // A page may consist of hidden rows only.
+    // Keep reading if a range tombstone hides all rows of a page.
     while let Some(at) = next.clone().filter(|_| rows.is_empty()) {
         (rows, next) = if descends {
             source.range_back(&from, &at, limit)?

@@ -1,9 +1,9 @@
-//! Forwarding, so that a failover is only a pause. See rule 19 (attempts).
+//! Resends forwarded writes safely, so that clients see a failover only as a delay. See rule 19 (attempts).
 //!
 //! ```text
-//! attempt ─▶ no answer ─▶ a later term fences the region ─▶ ask the owners ─▶ its step has committed: its reply
-//!    ▲                                                                    └─▶ a majority knows of no such step
-//!    └────────────────────────────────────────────────────────────────────────────┘
+//! attempt ─▶ no response ─▶ a later term fences the region ─▶ ask the owners ─▶ committed: return the stored reply
+//!    ▲                                                                      └─▶ a majority knows of no such step
+//!    └──────────────────────────────────────────────────────────────────────────────┘
 //! ```
 
 use std::collections::VecDeque;
@@ -32,19 +32,19 @@ use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
-/// The most bytes of a command that is sent as an attempt: it may have to travel twice, to learn the term.
+/// The largest command that can be resent safely. Limited because it is sent twice if the sender's term is outdated.
 const COMMAND_BYTES: usize = 8 << 20;
 
-/// The most bytes of a reply that is kept for one.
+/// The largest reply that is stored for recovery after a failover.
 const REPLY_BYTES: usize = 256 << 10;
 
-/// The bytes of all replies that a node keeps.
+/// The size limit for all stored replies on a node.
 const KEPT_BYTES: usize = 8 << 20;
 
-/// What the replies of one step take beside their bytes.
+/// The memory overhead of one step's stored replies.
 const STEP_BYTES: usize = 128;
 
-/// The replies of the steps that have committed lately.
+/// The replies of recently committed steps, for forwarding nodes that lost the response.
 pub(super) struct RecentReplies {
     kept_for: Duration,
     state: Mutex<Kept>,
@@ -53,7 +53,7 @@ pub(super) struct RecentReplies {
 struct Kept {
     steps: VecDeque<(Instant, Part, Bytes)>,
     bytes: usize,
-    /// None is missing that was concluded after this.
+    /// No reply of a step that committed after this time has been evicted.
     complete_since: Instant,
 }
 
@@ -74,7 +74,7 @@ impl RecentReplies {
         if intent.replies.is_empty() {
             return;
         }
-        // A copy, since the original keeps its whole message in memory.
+        // Copy the replies, so that they do not keep the whole message buffer alive.
         let (replies, mut kept) = (Bytes::copy_from_slice(&intent.replies), self.state.lock());
         let now = Instant::now();
         kept.bytes += STEP_BYTES + replies.len();
@@ -92,7 +92,7 @@ impl RecentReplies {
     }
 }
 
-/// Adds the reply of an attempt to [`Intent::replies`]. One that is too large stays empty.
+/// Appends a forwarded write's reply to [`Intent::replies`]. An oversized reply is stored as empty.
 pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
         let fits =
@@ -102,7 +102,7 @@ pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     }
 }
 
-/// Refuses an attempt for another term than this one; `None` if the command would run unfenced.
+/// Refuses a forwarded write that specifies the wrong term. `term` is the right one, or `None` if the write would run unfenced.
 pub(super) fn other_term(term: Option<Term>) -> Finished {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     Finished {
@@ -130,10 +130,10 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
     }
 }
 
-/// Forwards a client's command, and sends it again for as long as it is certain not to have been done.
+/// Forwards a client's command, and resends it as long as it is certain to have had no effect.
 pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut Task) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
-    // This node's store may have failed to keep it.
+    // Keep the coordinator's term here too, in case the local store fails to record it.
     let mut learned = Term::NONE;
     let mut deadline = None;
     for tried in 0u32.. {
@@ -208,8 +208,8 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
     Finished::not_done("the coordinator of these keys could not run the command in time")
 }
 
-/// Whether this node is to be the runner of a step whose first key another node coordinates. That saves a hop if it takes part
-/// anyway. And a step that `was_late` at the other node can wait here for as long as its queue moves.
+/// Returns whether this node should run a step although another node coordinates its first key. That saves a hop if this node is
+/// a participant anyway. A step that timed out remotely (`was_late`) can also wait here for as long as its lock queue advances.
 fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: bool) -> bool {
     let view = coordinator.view.load();
     let is_own = |(db, key): &(_, &Bytes)| {
@@ -236,7 +236,7 @@ fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
     view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
 }
 
-/// Whether a write may be acknowledged without knowing which nodes have it.
+/// Returns whether a write may be acknowledged without knowing which nodes have it.
 fn promises_only_its_commit(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -251,12 +251,13 @@ fn promises_only_its_commit(
             .exceeds_majority(owners)
 }
 
-/// Waits until a write can no longer begin, so that it does not after its client was told `UNKNOWN`.
+/// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
 async fn outlast(coordinator: &Coordinator, task: &Task, sent: Instant) {
     sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + STEP_POLL).await;
 }
 
-/// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns the term for the next attempt.
+/// Adopts the term in an [`other_term`] refusal if it is later, and otherwise makes the coordinator claim a new one. Returns the
+/// term for the next attempt.
 async fn agree_on_term(
     coordinator: &Arc<Coordinator>,
     region: Region,
@@ -286,7 +287,8 @@ async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -
     )
 }
 
-/// What became of an attempt: a part of its step and its reply, or nothing. The outer `None` means that this is unknown.
+/// The outcome of a forwarded write: `None` if unknown, `Some(None)` if it did not commit, or else a part of its step and its
+/// reply.
 type Recalled = Option<Option<(Part, Reply)>>;
 
 async fn recall(
@@ -304,7 +306,7 @@ async fn recall(
         {
             return recalled;
         }
-        // The client has to wait for that long anyway.
+        // Even without a majority, keep trying until the write's start deadline: `UNKNOWN` cannot be returned earlier.
         let is_cut_off = !coordinator.view.load().reaches_majority(region)
             && sent.elapsed() > NESTED_CALL.of(coordinator.timeout) + STEP_POLL;
         if is_cut_off || is_overdue(coordinator, deadline) {
@@ -314,7 +316,7 @@ async fn recall(
     }
 }
 
-/// `None` if it is worth asking again.
+/// Asks the owners whether an attempt committed. Returns `None` if the caller should ask again.
 async fn ask_owners(
     coordinator: &Arc<Coordinator>,
     then: &ClusterView,
@@ -368,7 +370,7 @@ async fn ask_owners(
         else {
             continue;
         };
-        // Two clocks may differ in pace by 5 %.
+        // Subtract 1/16 to allow for 5 % of clock drift.
         if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
             certain.push(node);
         }

@@ -35,22 +35,22 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 
-/// The most commands of a round, and their bytes. More would keep the first ones waiting.
+/// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
 const MOST: (usize, usize) = (128, 256 << 10);
 
-/// What an argument counts beside its bytes: it may be an element.
+/// The overhead charged per argument, since each may become a collection element.
 const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
 pub(super) struct Job {
     task: Task,
     home: Region,
-    /// The keys that it names, and those that it has turned out to use.
+    /// The command's declared keys, plus those discovered during evaluation.
     pub keys: KeyIds,
-    /// Jobs share a round only if these are equal. `None` if it runs alone.
+    /// Only jobs of the same class share a round. `None` if the job must run alone.
     class: Option<(Db, Partition, Quorum, bool)>,
     has_script: bool,
-    /// It looks at stored dots or digests, which a draft does not keep up to date.
+    /// Whether the command reads stored dots or digests, which a draft does not keep up to date.
     needs_stored_rows: bool,
     bytes: usize,
     began: Instant,
@@ -59,7 +59,7 @@ pub(super) struct Job {
     _entered: Entered,
 }
 
-/// Jobs that hold their keys together.
+/// A batch of commands that share their key locks and commit as one step.
 pub(super) struct Round {
     pub guard: Guard,
     #[allow(
@@ -72,8 +72,8 @@ pub(super) struct Round {
     in_progress: Option<ProgressGuard>,
 }
 
-/// Hashes of scripts that have come to an end here. Any other runs alone: the commands in the round of an endless one would get
-/// no `BUSY`.
+/// Hashes of scripts that have completed on this node. Other scripts run alone, because commands batched with an endless script
+/// would never get `BUSY`.
 pub(super) struct KnownScripts(Vec<AtomicU64>);
 
 impl Default for KnownScripts {
@@ -99,7 +99,7 @@ impl KnownScripts {
     }
 }
 
-/// What the jobs of a round have done to its draft.
+/// The result of evaluating a round's commands.
 struct Evaluated {
     answers: Vec<Answer>,
     terms: BTreeMap<Region, Term>,
@@ -133,7 +133,7 @@ pub(super) fn submit(
 ) -> Started {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
-    // The client's next command is to see what blocked clients have taken.
+    // If clients are blocked on the key, the next pipelined command must wait until they have been served.
     task.is_followed &= !coordinator.waiters.is_awaited(&task);
     let is_followed = task.is_followed;
     if is_followed {
@@ -201,7 +201,7 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
             .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
     };
     loop {
-        // Connections that are ready add their commands first.
+        // Let other ready connections queue their commands first, so that they share a round.
         yield_now().await;
         let now = Instant::now();
         let out_of_reach = OutOfReach::find(&coordinator);
@@ -237,7 +237,7 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
     }
 }
 
-/// Reads several keys at one moment, if they are free and this node holds leases on them.
+/// Reads several keys atomically without a round, if they are unlocked and this node holds leases on them.
 pub(super) fn read_at_once(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -317,10 +317,10 @@ pub(super) fn perform(
     }
 }
 
-/// The result of a task that has this answer.
+/// Converts a command's answer to its final result.
 pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
     match (answer, task.spec.in_step()) {
-        // The reply shares its values with the cache, and takes their memory only when it is encoded.
+        // Check the memory here: the reply shares its values with the cache, but encoding will copy them.
         (Ok(reply), Handler::Read(_)) if HEADROOM.is_limited() => HEADROOM
             .check(reply.memory())
             .map_or_else(Finished::from, |()| reply.into()),
@@ -341,7 +341,7 @@ impl Job {
         drop(self.done.send(started));
     }
 
-    /// Has its client route it again. Call it while its keys are locked.
+    /// Sends the job back through routing. Call this while its keys are locked.
     fn reroute(self, coordinator: &Arc<Coordinator>) {
         let turn = coordinator.steps.rerouted.turn_of(&self.task);
         let started = entry::reroute(coordinator, self.task.clone(), self.began, turn);
@@ -355,7 +355,7 @@ impl Job {
             .is_none_or(|attempt| attempt.term == term)
     }
 
-    /// Runs it over a round's draft: see [`perform`].
+    /// Runs the job over a round's draft: see [`perform`].
     fn perform(
         &self,
         coordinator: &Coordinator,
@@ -382,7 +382,8 @@ impl Round {
         }
     }
 
-    /// Whether a job may join. Unless it `shares_keys`, a plain command does not wait for a script, which may be slow.
+    /// Returns whether a job may join the round. Scripts may be slow, so they are batched with plain commands only if they share
+    /// keys.
     pub fn takes(&self, job: &Job, shares_keys: bool) -> bool {
         job.class.is_some()
             && self
@@ -418,7 +419,7 @@ impl Round {
             let (at, error) = match dropped {
                 Dropped::Job(at, error) => (at, error),
                 Dropped::Fault(fault) if self.jobs.len() == 1 => (0, fault.into()),
-                // Alone, a job may fit into memory, or be a removal that a full disk takes.
+                // Retry the jobs separately: a single one may fit in memory, or be a deletion, which a full disk still accepts.
                 Dropped::Fault(_) => {
                     self.jobs.iter_mut().for_each(|job| job.class = None);
                     return self.start_over(&coordinator);
@@ -517,7 +518,7 @@ impl Round {
             }
             failed.map_or(Ok(()), Err)?;
             *in_progress = note_if_large(coordinator, jobs);
-            // Terms before locks: a takeover marks the keys in doubt before it publishes its term.
+            // Read the terms before checking the locks, because a takeover locks undecided keys before it publishes its term.
             let terms = draft
                 .regions()
                 .iter()
@@ -546,7 +547,7 @@ impl Round {
             })
         })?;
         trace::note(Step::Evaluated);
-        // Both ascend by region, and have all that the draft held.
+        // `deltas` and `terms` are both sorted by region, and cover every region of the draft.
         let parts = deltas.into_iter().zip(&evaluated.terms);
         let parts = parts
             .map(|((dot, delta), (&region, &term))| (Part { region, term, dot }, delta))
@@ -669,7 +670,7 @@ impl Round {
             };
             let mut started = Started::Done(finished);
             if coordinator.waiters.queues().any() {
-                // A script may have used a key that an earlier job had brought into the draft.
+                // Treat all changed keys as a script's own, since it may have used one that an earlier job loaded into the draft.
                 let is_own = |head: &&Bytes| {
                     job.keys.len() != 1
                         || job.has_script
@@ -685,7 +686,7 @@ impl Round {
     }
 }
 
-/// Has other nodes wait for a job with very many keys.
+/// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
 fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
     Some(coordinator.begin_large(large.home))

@@ -29,11 +29,11 @@ use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, CoordinatorCore, Finished};
 
-/// After this many late tries, nothing extends a deadline. Steps that always fail would otherwise keep each other going: each
-/// moves the other's queue, and may count as large work.
+/// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
+/// forever, since each looks like progress to the others.
 const LATE_TRIES: u32 = 8;
 
-/// The numbers of the steps that this node runs.
+/// The ids of the steps that this node is running.
 #[derive(Default)]
 pub(super) struct Running(Mutex<BTreeSet<u64>>);
 
@@ -48,7 +48,7 @@ pub(super) struct Runner<'a> {
     coordinator: &'a Arc<Coordinator>,
     quorum: Quorum,
     pub number: u64,
-    /// What the participants have read.
+    /// The rows received from the participants.
     pub rows: RemoteRows,
     /// The participant for each region.
     pub coordinators: BTreeMap<Region, NodeId>,
@@ -58,9 +58,9 @@ pub(super) struct Runner<'a> {
 /// When a step stops waiting for its locks.
 pub(super) struct LockDeadline {
     pub at: Instant,
-    /// Another node waits for the step until then. Otherwise it is put off for as long as the step's queue moves.
+    /// Whether a forwarding node imposes the deadline. Otherwise it is extended while the lock queue advances.
     pub is_fixed: bool,
-    /// The deadline before it was put off.
+    /// The original deadline, before any extension.
     first: Instant,
     /// How many tries have failed after `first`.
     late_tries: u32,
@@ -84,7 +84,6 @@ impl LockDeadline {
     }
 }
 
-/// Actions, each with its participant.
 pub(super) type Actions = Vec<(NodeId, Action)>;
 
 /// Why a try has ended early.
@@ -93,7 +92,7 @@ pub(super) enum Ended {
     Contended,
     /// A participant has failed or lost its term. Nothing was done.
     Aborted,
-    /// The step has this result.
+    /// The step ends with this result, and is not retried.
     With(Box<Finished>),
 }
 
@@ -113,7 +112,7 @@ impl Ended {
 pub(super) struct Packed {
     /// The last dot in each region.
     pub dots: Vec<(Region, Dot)>,
-    /// The parts that decide whether it commits.
+    /// The parts that need a majority of owners. They alone decide whether the step commits.
     fenced: Vec<Part>,
     prepares: Actions,
     sloppy: Option<SloppyParts>,
@@ -142,7 +141,7 @@ impl<'a> Runner<'a> {
         is_new
     }
 
-    /// Sends actions side by side, and takes in what they have read.
+    /// Sends actions to participants concurrently, and records the rows that they return.
     pub async fn act(&mut self, actions: Actions) -> Result<(), Ended> {
         let reserves = matches!(actions.first(), Some((_, Action::Reserve { .. })));
         let requests: Vec<_> = actions
@@ -184,14 +183,14 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Ends a step that changes nothing, if all its locks have held until now.
+    /// Ends a read-only step. Fails unless every participant confirms that its locks were held throughout.
     pub async fn confirm(&mut self) -> Result<(), Ended> {
         let participants = std::mem::take(&mut self.participants).into_iter();
         self.act(participants.map(|node| (node, Action::Confirm)).collect())
             .await
     }
 
-    /// Reserves so many dots in each region. Returns whether they begin where the reads have said.
+    /// Reserves `counts` dots per region. Returns whether they are the dots that the draft assumed.
     pub async fn reserve(
         &mut self,
         counts: &BTreeMap<Region, u64>,
@@ -215,7 +214,7 @@ impl<'a> Runner<'a> {
         Ok(before == starts(&self.rows))
     }
 
-    /// Makes intents of deltas, which ascend by region. The owners of a region may get `replies` with theirs.
+    /// Packs deltas, sorted by region, into intents. `replies` goes into the intents for the coordinator of the given region.
     pub fn pack(
         &self,
         deltas: Vec<(Part, Delta)>,
@@ -252,13 +251,13 @@ impl<'a> Runner<'a> {
         })
     }
 
-    /// Returns once the step has committed.
+    /// Sends the intents to the participants. The step has committed once this succeeds.
     pub async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
         let coordinator = self.coordinator;
         if let Some(sloppy) = &packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
         {
-            // Only a fenced part can keep a holder from delivering them.
+            // Without a fenced part the step cannot be aborted: any node that stored the intent may still deliver it.
             return Err(if packed.fenced.is_empty() {
                 Ended::with(ballot::unknown(&why))
             } else {
@@ -284,7 +283,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Has a committed step applied. See [`Action::Commit`] for the arguments. Fails if it may lack the copies that were asked for.
+    /// Makes the participants apply a committed step. See [`Action::Commit`] for the arguments. Fails if the requested write
+    /// quorum may not have been reached.
     pub async fn commit(
         &mut self,
         packed: &Packed,
@@ -349,7 +349,7 @@ impl<'a> Runner<'a> {
         )
     }
 
-    /// Where a region's dots begin changes only if the response `reserves` them.
+    /// Records a participant's response. A known region's dot counter is updated only if the response `reserves` dots.
     fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
         match response {
             StepResponse::Done => Ok(()),

@@ -1,8 +1,8 @@
-//! The parts of a step in regions that have no majority of owners on this side of a cut. See rule 20 (sloppy parts).
+//! The parts of a step in regions where no majority of the owners is reachable. See rule 20 (sloppy parts).
 //!
-//! Nobody can reject such a part, so the fenced parts alone decide whether the step commits. Before that, W nodes store one
-//! intent with all sloppy parts. Each of them delivers it unless the runner reports having done so. Deltas merge, so delivering
-//! twice does no harm.
+//! A sloppy part cannot be rejected, so only the fenced parts decide whether the step commits. First, W nodes store one intent
+//! with all sloppy parts. After a commit, each of these nodes delivers the intent unless the runner reports having done so.
+//! Delivery is idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::replication::write::{WriteError, check_quorum};
 /// The intent with the sloppy parts of a step.
 pub(super) struct SloppyParts {
     intent: Intent,
-    /// The nodes that store it.
+    /// The nodes that store the intent.
     holders: Nodes,
 }
 
@@ -68,7 +68,8 @@ impl SloppyParts {
         SloppyParts { intent, holders }
     }
 
-    /// Has the holders store the intent. Nothing may be delivered unless this succeeds: a lost disk could take the rest with it.
+    /// Stores the intent on W nodes. No part may be delivered before this succeeds, or one disk failure could lose the remaining
+    /// parts.
     pub async fn store(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -158,7 +159,7 @@ pub(super) async fn receive(
     let mut deltas = calls::deltas_of(coordinator, intent).await?;
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
-    // A change of owners waits for all work that holds an earlier view.
+    // Holding the view delays ownership changes until this work is done.
     let (view, _pinned) = (
         coordinator.view.load_full(),
         coordinator.syncs.pin(&regions),
@@ -173,7 +174,7 @@ pub(super) async fn receive(
         let need = coordinator
             .quorums
             .write_with(region.db, quorum, view.ring.owner_count(region));
-        // Each try would leave hints.
+        // Fail early without a quorum, or each retry would store more hints.
         check_quorum(&view, region, need)?;
         copies.push(coordinator.replicator.copy_to_quorum(delta, need));
     }
@@ -183,7 +184,7 @@ pub(super) async fn receive(
         .try_for_each(|copied| copied.map(drop))
 }
 
-/// Merges what a sloppy quorum knows of the keys of these head rows, for a step that `writes` or only reads.
+/// Reads these keys from a sloppy quorum, and merges their versions locally.
 pub(super) async fn merge_sloppy(
     coordinator: &Arc<Coordinator>,
     (region, heads): (Region, &[Bytes]),

@@ -18,12 +18,12 @@ use crate::commands::generic::swap::too_large;
 use crate::model::{Fault, RowKey};
 use crate::replication::{Coordinator, Finished, Task};
 
-/// How many regions are listed at once, and how many keys of each.
+/// The number of regions scanned concurrently, and the keys per page.
 const LISTED_AT_ONCE: (usize, u32) = (32, 1_000);
 
 /// Runs the `task` that swaps these databases.
 pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> Finished {
-    // A single node has tried it as one of its own steps.
+    // A single node gets here only after its local step ran out of memory.
     if coordinator.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }

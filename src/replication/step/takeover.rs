@@ -34,14 +34,14 @@ use crate::replication::trace::{self, Step};
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, CoordinatorCore};
 
-/// Regions that are pulled from one peer side by side.
+/// The number of regions pulled from one peer concurrently.
 const SIDE_BY_SIDE: usize = 16;
 
 /// The regions in which this node's fence is stored on a majority.
 pub(super) struct Fences {
     core: Arc<CoordinatorCore>,
     me: NodeId,
-    /// By database and partition: the number of its term, or 0.
+    /// The fence's term number, or 0, indexed by database and partition.
     terms: Vec<AtomicU64>,
     /// The databases and groups that are being taken over.
     in_progress: Mutex<BTreeSet<(Db, Partition)>>,
@@ -52,9 +52,9 @@ pub(super) struct Fences {
 /// Why a region is not fenced here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unfenced {
-    /// Another node coordinates it now.
+    /// Another node coordinates the region.
     Moved,
-    /// Too few of its owners are reachable, or this node cannot act as one.
+    /// Too few owners are reachable, or this node cannot act as an owner.
     NoMajority,
     /// The takeover has not ended in time.
     Late,
@@ -73,7 +73,7 @@ impl Fences {
         }
     }
 
-    /// The term of this node's fence, unless a later one is known, or this node may have lost something.
+    /// Returns the term of this node's fence, unless a later term is known or this node may have lost data.
     #[inline]
     pub fn term(&self, region: Region) -> Option<Term> {
         let term = Term {
@@ -126,7 +126,7 @@ impl Fences {
     }
 }
 
-/// Whether this node could take a region over now.
+/// Returns whether this node could take a region over now.
 fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     region.db != Db::OWN
         && view.owns_region(region)
@@ -135,7 +135,8 @@ fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) ->
         && coordinator.replica.intake().takes(Intake::Removals)
 }
 
-/// Takes a region over unless that is done, for as long as it `is_wanted`. One that `insists` waits for a fresh view to show a majority.
+/// Waits until this node has fenced a region, starting takeovers while `is_wanted` holds. With `insists`, a missing majority is
+/// tolerated shortly after a view change.
 pub(super) async fn await_fence(
     coordinator: &Arc<Coordinator>,
     region: Region,
@@ -154,7 +155,7 @@ pub(super) async fn await_fence(
                 _ if is_overdue(coordinator, deadline) => return Err(Unfenced::Late),
                 _ if is_possible(coordinator, &view, region) => begin(coordinator, &view, region),
                 _ if insists && coordinator.is_view_fresh() => {}
-                // An owner that is live will be ready soon.
+                // This node only substitutes for a live owner that will soon be ready, so keep waiting.
                 _ if view.is_proxy(region) && view.has_majority(region) => {}
                 _ => return Err(Unfenced::NoMajority),
             }
@@ -178,8 +179,8 @@ pub(super) async fn await_own_fence(
     await_fence(coordinator, region, (deadline, false), is_own).await
 }
 
-/// Waits until the rows of these regions have all committed steps of earlier terms, where this node can see to that.
-/// Returns `false` if that has not happened in time.
+/// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
+/// timeout.
 pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
     let deadline = Instant::now() + STEP.of(coordinator.timeout);
     while regions
@@ -214,7 +215,7 @@ pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -
     true
 }
 
-/// The term of this node's fence. Without one it begins a takeover, if it coordinates the region.
+/// Returns the term of this node's fence. Without one it begins a takeover, if it coordinates the region.
 pub fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
     let (term, view) = (
         coordinator.steps.fences.term(region),
@@ -229,12 +230,12 @@ pub fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<T
     term
 }
 
-/// Whether no later coordinator had committed anything in these regions when this was called.
+/// Confirms, by leases or by asking owners, that no later coordinator had committed anything in these regions before this call.
 pub async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> bool {
     let view = coordinator.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
-        // So many others, with this node, meet every majority.
+        // This many peers, plus this node, intersect every majority.
         let others = view.ring.owner_count(region).saturating_sub(1) / 2;
         if others > 0 && !coordinator.leases.hold_and_renew(&view, region) {
             unleased.insert((region.partition, others), (region, term, others));
@@ -250,9 +251,9 @@ pub async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> boo
             .all(|(region, term)| coordinator.steps.fences.term(*region) == Some(*term))
 }
 
-/// Fences a region with a later term than `term`, so that nothing more is chosen under that one.
+/// Fences a region with a term later than `term`, so that no further write can commit under `term`.
 pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
-    // A new term would abort the script, which may be the command in question.
+    // A new term would abort the running script, which may be the very command that the peer is waiting for.
     if coordinator.scripts.running().holding(region).is_some() {
         return false;
     }
@@ -267,7 +268,7 @@ pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, te
     fenced.is_ok_and(|own| own > term)
 }
 
-/// Copies a peer's fences and intents, for a node that comes to count as an owner. Call it before pulling that peer's rows.
+/// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
 pub async fn inherit(
     coordinator: &Arc<Coordinator>,
     peer: NodeId,
@@ -284,7 +285,7 @@ pub async fn inherit(
         && coordinator.await_stored().await.is_ok()
 }
 
-/// Waits without a thread while a slow script or long work holds a region.
+/// Waits asynchronously while a slow script or a long command holds a region.
 pub(super) async fn await_region(coordinator: &Coordinator, region: Region) {
     coordinator.scripts.running().until_released(region).await;
     coordinator.transfers.await_keys(region, KeySet::all).await;
@@ -302,7 +303,7 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
     coordinator.env.clone().spawn(Box::pin(async move {
         let fences = &coordinator.steps.fences;
         if take_over(&coordinator, region).await.is_none() {
-            // A rival's takeover gets time to end.
+            // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
             coordinator.terms.step_back(4).await;
         }
@@ -311,7 +312,7 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
     }));
 }
 
-/// Takes over `wanted` and the rest of its group.
+/// Takes over `wanted` and the other regions of its database that have the same owners.
 async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()> {
     let (view, actor) = (coordinator.view.load_full(), coordinator.replica.actor());
     let (fences, log) = (&coordinator.steps.fences, coordinator.replica.intents());
@@ -326,7 +327,7 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
             && fences.term(region(*at)).is_none()
             && coordinator.scripts.running().holding(region(*at)).is_none()
     };
-    // A term serves for one fence only, since a second one could decide otherwise.
+    // Each term is used for one fence only, since a second fence could decide the same parts differently.
     let spent = |at| {
         (
             at,
@@ -343,7 +344,7 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
     let claims = coordinator.terms.claim_after(&spent).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
-    // This node may have missed a cut.
+    // Stand-ins may hold writes from a network partition that this node did not notice.
     coordinator.lost_copies.doubt();
     let terms = gather_from_majority(coordinator, &view, wanted, claims).await;
     let (decided, intents) = decide(coordinator, terms).await;
@@ -365,7 +366,7 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
     fences.term(wanted).map(drop)
 }
 
-/// Returns the regions of which this node now has all that a majority has, with their terms.
+/// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
 async fn gather_from_majority(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
@@ -458,7 +459,7 @@ async fn gather(
         std::mem::take(&mut gathered.fences),
         std::mem::take(&mut gathered.intents),
     );
-    // Puts this node's actor in doubt if its disk has forgotten one of these dots. See rule 6 (amnesia).
+    // As a side effect, `has` detects dots of this node's own actor that its disk has lost. See rule 6 (amnesia).
     intents
         .iter()
         .flat_map(Intent::parts)
@@ -470,12 +471,12 @@ async fn gather(
         .map(|_| gathered)
 }
 
-/// The new fences of these regions, and the intents that they keep.
+/// Computes the new fences of these regions, and returns them with the intents that they accept.
 async fn decide(
     coordinator: &Coordinator,
     mut terms: BTreeMap<Region, Term>,
 ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
-    // Intents before clocks: one that is removed in between has been applied.
+    // Read the intents before the clocks: an intent that is applied and removed meanwhile then shows in the clock.
     let (former, mut intents) = coordinator
         .replica
         .intents()
@@ -521,7 +522,7 @@ async fn store_on_majority(
         calls::is_deposed(coordinator, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };
-    // This node first, so that it never forgets having spent the terms.
+    // Store the fences locally first, so that this node never reuses their terms.
     let mut stored = Nodes::from_slice(&[store(view.me).await?]);
     let mut others: FuturesUnordered<_> =
         view.live_holders(wanted).into_iter().map(store).collect();
@@ -531,7 +532,7 @@ async fn store_on_majority(
     Some(())
 }
 
-/// Keeps steps from the keys of an intent until it is removed; from its whole regions if it cannot be read.
+/// Locks an intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
 async fn lock_keys_of(coordinator: &Coordinator, intent: &Intent) {
     let (locks, deltas) = (
         &coordinator.steps.locks,

@@ -1,4 +1,5 @@
-//! The outcome of a step, which any node can find: it asks the present coordinator of each part whether that is chosen.
+//! Determines a step's outcome from any node, by asking each part's current coordinator whether a majority stored (chose) that
+//! part.
 //!
 //! No record of the decision is kept. A coordinator knows the parts of its own term from its ballots and its clock, and those
 //! of earlier terms from its fence. See rule 17 (intents).
@@ -17,7 +18,7 @@ use crate::model::intent::Part;
 use crate::peer::{PartState, StepRequest, StepResponse};
 use crate::replication::{Coordinator, CoordinatorCore};
 
-/// Whether the step of these parts has committed; `None` while that cannot be said.
+/// Returns whether the step with these parts has committed; `None` if that is not yet known.
 pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<bool> {
     if parts.iter().any(|part| is_applied(coordinator, part)) {
         return Some(true);
@@ -76,7 +77,7 @@ pub(super) async fn await_outcome(
 
 /// The regions with keys that are locked by a step that cannot be decided, because one of its parts has no majority.
 ///
-/// It is a snapshot, so that it can be used while the lock table is held.
+/// This is a snapshot, so it can be used while the lock table's mutex is held.
 pub(super) struct OutOfReach<'a> {
     core: &'a CoordinatorCore,
     regions: Vec<Region>,
@@ -97,15 +98,15 @@ impl OutOfReach<'_> {
         OutOfReach { core, regions }
     }
 
-    /// Whether a wait for keys of these regions goes on past its deadline. Large work extends it, except for keys that are out of
-    /// reach: the layout change that restores the majority waits for all commands.
+    /// Returns whether a lock wait in these regions may exceed its deadline. A large operation extends it, unless an undecidable
+    /// step holds keys there: the layout change that would restore the majority waits for all commands.
     pub fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.later(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
     }
 }
 
-/// Whether one of a step's parts has no majority.
+/// Returns whether one of a step's parts has no majority.
 fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
     let view = core.view.load();
     parts.iter().any(|part| !view.reaches_majority(part.region))
@@ -131,7 +132,8 @@ pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Par
 }
 
 fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
-    // A ballot ends after its deltas are applied, or after its fence is given up. So it is read before those.
+    // Read the ballot before the clock and the fence, because it is removed only after its deltas are applied or its fence is
+    // given up.
     let is_chosen = coordinator.steps.ballots.is_chosen(part);
     if coordinator.scripts.running().holding(part.region).is_some() {
         return None;

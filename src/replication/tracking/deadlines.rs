@@ -1,5 +1,5 @@
-//! Keys that change by time alone. Readers miss an expired key at once, but in a cluster its rows change only later, and not at all
-//! while too many nodes are away: see rule 10 (expiry).
+//! Invalidates cached keys when they expire. An expired key is hidden immediately, but in a cluster its rows are deleted only
+//! later, and not while too many nodes are down: see rule 10 (expiry).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,24 +17,25 @@ use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::ChangedKeys;
 
-/// How long a single node leaves an expired key to its reaper, which reports it by deleting it.
+/// How long a single node waits for an expired key's deletion to trigger the invalidation.
 const REAPER_MS: u64 = 500;
-/// A difference between the two clocks' progress that counts as a jump.
+/// The wall clock counts as set back if it falls this far behind the monotonic clock between two checks.
 const JUMP_MS: u64 = 100;
 
-/// Both clocks at one moment.
+/// A reading of the wall clock and the monotonic clock.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
     now_ms: u64,
     uptime_ms: u64,
 }
 
-/// When siblings expire, which may uncover another. The expiry index has only the end of the last one.
+/// The expiry times of individual siblings, each of which may change the visible value. The expiry index has only a key's last
+/// one.
 #[derive(Default)]
 pub(super) struct SiblingDeadlines {
     keys: BTreeSet<(u64, Bytes)>,
     bytes: usize,
-    /// The first and the last deadline for which there was no room.
+    /// The earliest and latest expiry times that were dropped because of the size limit.
     dropped: Option<(u64, u64)>,
 }
 
@@ -48,7 +49,7 @@ impl SiblingDeadlines {
         }
     }
 
-    /// Takes the keys that are due. `None` if any key may be.
+    /// Removes and returns the keys that are due. Returns `None` if a dropped entry may be due too.
     fn take_due(&mut self, now: u64) -> Option<Vec<Bytes>> {
         let later = self.keys.split_off(&(now, Bytes::new()));
         let due = std::mem::replace(&mut self.keys, later);
@@ -70,7 +71,7 @@ impl Tracking {
         }
     }
 
-    /// Notes the deadlines of a row that has siblings, from a time on.
+    /// Records the expiry times of a row's siblings, ignoring those before `from`.
     pub(super) fn note_siblings(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
         if cell.values().count() < 2 {
             return;
@@ -85,7 +86,7 @@ impl Tracking {
         }
     }
 
-    /// Notes the siblings that were there before the replica was observed. Few regions have any.
+    /// Records the siblings that existed before tracking started. Few regions have any.
     pub(super) async fn find_siblings(self: &Arc<Self>, since: Clocks) {
         for region in self.replica.regions().collect::<Vec<_>>() {
             let this = self.clone();
@@ -115,11 +116,11 @@ impl Tracking {
             let until = clocks
                 .now_ms
                 .saturating_sub(if is_alone { REAPER_MS } else { 0 });
-            // The clock may have gone back a little, and over some deadlines again.
+            // Overlap the previous period if the clock went back slightly, since some keys then expire again.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
             (last, reported_until) = (clocks, until);
             match blocking(&*self.env, move || this.report_expired(period)).await {
-                // Keys that were only hidden are back, and their deadlines will pass again.
+                // The clock was set back, so expired but undeleted keys are visible again, and will expire again.
                 _ if is_set_back => {
                     self.invalidate_all();
                     self.find_siblings(clocks).await;
@@ -147,7 +148,8 @@ impl Tracking {
             .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
             let first = self.replica.tally(region).next_deadline;
-            // A hash's later deadlines, and those that were spilled to disk, are found only by the reaper.
+            // Deletion of expired keys is overdue. Only it finds a hash's later field expiries and those spilled to disk, so
+            // invalidate all keys.
             if !is_healthy && (1..overdue).contains(&first) {
                 self.invalidate_all();
                 break;

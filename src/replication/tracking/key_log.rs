@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::queue::{most_bytes, weight};
 use crate::peer::{ChangedKeys, KeyLogPage};
 
-/// A page ends with the change that reaches this size.
+/// The approximate size limit of one poll response.
 const PAGE_BYTES: usize = 256 << 10;
 
 pub(super) struct KeyLog {
@@ -19,7 +19,7 @@ pub(super) struct KeyLog {
 }
 
 impl KeyLog {
-    /// Positions begin at random, so that one of a former log is not found in this one.
+    /// Creates a log with a random first position, so that a position from an earlier log is detected as a gap.
     pub fn new(random: u64) -> KeyLog {
         KeyLog {
             changes: VecDeque::new(),
@@ -40,13 +40,13 @@ impl KeyLog {
         }
     }
 
-    /// Has every reader find that it has missed something.
+    /// Creates a gap in the log, which makes every reader invalidate all keys.
     pub fn leave_gap(&mut self) {
         (self.first, self.bytes) = (self.end() + 1, 0);
         self.changes.clear();
     }
 
-    /// The changes from a position on.
+    /// Returns the changes from a position on.
     pub fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
         self.last_read = Instant::now();
         let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {

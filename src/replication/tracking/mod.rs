@@ -4,9 +4,9 @@
 //! coordinator's replica ─▶ its key log ◀─ long poll ─ client's node: tracking table ─▶ connection
 //! ```
 //!
-//! A read shows the rows of its coordinator, so that node reports their changes, whatever their cause. It knows nothing of clients:
-//! each node with tracking clients receives all names, and looks them up in its own table. So a read costs no message, and no state
-//! moves in a failover.
+//! Reads are served from the coordinator's rows, so the coordinator reports every change to them. It knows nothing about clients:
+//! each node with tracking clients receives all changed keys, and looks them up in its own table. So tracking a read costs no
+//! message, and a failover moves no state.
 //!
 //! Nothing runs, and the replica has no observer, unless this node has a tracking client or is polled.
 
@@ -47,7 +47,7 @@ thread_local! {
     static WRITER: Cell<Option<WriterId>> = const { Cell::new(None) };
 }
 
-/// While it lives, the changes of this thread are those of one client. Never keep it across an `await`.
+/// Attributes this thread's changes to one client until dropped. Never hold it across an `await`.
 pub(super) struct Attribution(());
 
 impl Attribution {
@@ -80,14 +80,14 @@ struct State {
     routing: Routing,
     /// This node's clients.
     table: Arc<TrackingTable>,
-    /// There is one while peers poll.
+    /// Present only while peers are polling this node.
     log: Option<KeyLog>,
     /// The peers that are polled, and whether their first poll has ended.
     polled: BTreeMap<NodeId, bool>,
     siblings: SiblingDeadlines,
-    /// Whether the replica is observed.
+    /// Whether this is registered as the replica's change observer.
     is_active: bool,
-    /// Until when cleared regions are not reported, because a flush will report them at once.
+    /// Until this time, cleared regions are not reported individually, because a running flush will invalidate all keys.
     flushing_until: Option<Instant>,
 }
 
@@ -126,12 +126,11 @@ impl Tracking {
         })
     }
 
-    /// The table of this node's clients.
     pub fn table(&self) -> Arc<TrackingTable> {
         self.state.lock().table.clone()
     }
 
-    /// Serves the clients of `table`, which may have read from a former node of this process.
+    /// Installs `table` and invalidates all keys, since its clients may have read from an earlier node instance in this process.
     pub fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
         let mut state = self.state.lock();
         state.table = table;
@@ -144,7 +143,7 @@ impl Tracking {
         self.report_all(&mut self.state.lock());
     }
 
-    /// Follows a view that is in force already.
+    /// Updates the routing state. Call after the new view has been published.
     pub(super) fn set_view(&self, view: &ClusterView) {
         let mut state = self.state.lock();
         let former = std::mem::replace(&mut state.routing, Routing::of(view));
@@ -153,7 +152,8 @@ impl Tracking {
         }
     }
 
-    /// Keep the result while `node` runs a command. Unless it is the coordinator, nobody reports the rows that it uses.
+    /// Returns a guard to hold while `node` runs a command. Only coordinators report changes, so for any other node the guard
+    /// invalidates all keys when dropped.
     pub(super) fn running_at(
         &self,
         view: &ClusterView,
@@ -166,7 +166,7 @@ impl Tracking {
         Some(InvalidateAfter(self))
     }
 
-    /// Keep the result during a flush, so that clients get one invalidation instead of one for each region.
+    /// Returns a guard to hold during a flush, so that clients get one invalidation instead of one per region.
     pub(super) fn flushing(&self) -> InvalidateAfter<'_> {
         let until = Instant::now() + FLUSH_INVALIDATION.of(self.timeout);
         self.state.lock().flushing_until.get_or_insert(until);
@@ -193,7 +193,7 @@ impl Tracking {
         }
     }
 
-    /// Observes the replica and polls the peers, as far as anybody needs that. Returns whether anybody does.
+    /// Starts observing the replica and polling peers as needed. Returns whether any client or peer needs tracking.
     fn start_what_is_needed(self: &Arc<Self>, state: &mut State) -> bool {
         let has_clients = state.table.has_clients();
         if has_clients {
@@ -208,7 +208,7 @@ impl Tracking {
         is_needed
     }
 
-    /// The background work, for as long as it is needed.
+    /// Runs tracking's background work until no client or peer needs it.
     async fn run(self: Arc<Self>, began: deadlines::Clocks) {
         let upkeep = async {
             while self.keep_up() {
@@ -224,7 +224,7 @@ impl Tracking {
         }
     }
 
-    /// One round of upkeep. Returns whether another is needed.
+    /// Runs periodic maintenance. Returns whether tracking is still active.
     fn keep_up(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
         state
@@ -253,10 +253,11 @@ impl RowObserver for Tracking {
                 continue;
             };
             self.note_siblings(&key, after, || self.env.now_ms());
-            // A step deletes the expired keys that it meets, which is news to its client too.
+            // A step also deletes expired keys. Do not attribute that to its client, which needs the invalidation even with
+            // `NOLOOP`.
             writer.take_if(|_| has_expired_part(before, self.env.now_ms()));
             if keys.last() != Some(&key) {
-                // A copy, or the name would keep the buffer of a whole batch alive.
+                // Copy the key, so that it does not keep a whole batch's buffer alive.
                 keys.push(Bytes::copy_from_slice(&key));
             }
         }

@@ -1,4 +1,4 @@
-//! Both ends of the long polls for key logs. Polling lets the node that could miss a change notice that by itself.
+//! Both sides of the long polling of key logs. With polling, the receiving node itself detects when it may have missed a change.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE}
 use crate::peer::{ClientRequest, KeyLogPage, Request, Response};
 
 impl Tracking {
-    /// Call it after adding a client to the table. It waits until each live peer has been polled once, since that invalidates all keys.
+    /// Waits until each live peer has been polled once, since a first poll invalidates all keys. Call after adding a client to
+    /// the table.
     pub async fn connect(self: &Arc<Self>) {
         self.start_what_is_needed(&mut self.state.lock());
         let is_connected = || {
@@ -24,7 +25,7 @@ impl Tracking {
         };
         loop {
             let connected = self.connected.notified();
-            // The polls of a node that was replaced may never end.
+            // Use a timeout, because the polls never finish if this node instance has been replaced.
             if is_connected()
                 || timeout(FIRST_POLLS.of(self.timeout), connected)
                     .await

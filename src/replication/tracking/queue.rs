@@ -1,13 +1,13 @@
-//! Invalidations that wait for a client. They need no unbounded memory, since one can stand for all.
+//! A client's pending invalidations. On overflow, they collapse into one invalidation of all keys.
 
 use bytes::Bytes;
 
 use crate::memory::{HEADROOM, STEP};
 
-/// What a key takes in a queue beside its name.
+/// The memory overhead of a queued key.
 pub(super) const KEY_BYTES: usize = 96;
 
-/// The bound of each queue of keys.
+/// Returns the size limit of each queue of keys.
 pub(super) fn most_bytes() -> usize {
     (HEADROOM.limit() / 64).min(8 << 20)
 }
@@ -21,11 +21,9 @@ pub(super) fn weight(keys: &[Bytes]) -> usize {
 pub enum Invalidation {
     /// These keys, in all databases.
     Keys(Vec<Bytes>),
-    /// Everything.
     All,
 }
 
-/// Invalidations in their order.
 #[derive(Default)]
 pub struct InvalidationQueue {
     waiting: Vec<Invalidation>,
@@ -33,7 +31,7 @@ pub struct InvalidationQueue {
 }
 
 impl InvalidationQueue {
-    /// Appends an invalidation. Too many become one of all keys.
+    /// Appends an invalidation. On overflow, replaces the queue with [`Invalidation::All`].
     pub fn push(&mut self, invalidation: Invalidation) {
         if let Invalidation::Keys(keys) = &invalidation {
             self.bytes += weight(keys);
@@ -45,7 +43,6 @@ impl InvalidationQueue {
         }
     }
 
-    /// Empties the queue.
     pub fn take(&mut self) -> Vec<Invalidation> {
         std::mem::take(self).waiting
     }

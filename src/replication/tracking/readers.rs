@@ -14,21 +14,21 @@ use crate::commands::core::facts::TrackingFacts;
 use crate::memory::HEADROOM;
 use crate::peer::ChangedKeys;
 
-/// How many groups of keys have the time of their last change kept.
+/// The number of hash buckets for which the time of the last change is kept.
 const BUCKETS: usize = 1 << 14;
-/// What an entry takes beside its key.
+/// The memory overhead of a table entry.
 const ENTRY_BYTES: usize = 128;
 /// The keys take at most this fraction of `maxmemory`.
 const MEMORY_DIVISOR: usize = 16;
 
-/// Which invalidations wait for a client's replies.
+/// Which invalidations are delayed until a client's replies have been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HoldBack {
-    /// None: its replies have been sent.
+    /// Delay nothing, because all replies have been sent.
     Nothing,
-    /// Those of its own changes: it is blocked, perhaps for long.
+    /// Delay only those for the client's own writes, because the client may stay blocked for long.
     OwnChanges,
-    /// All: a reply with an older value may be on its way.
+    /// Delay all, because a pending reply may contain an older value.
     Everything,
 }
 
@@ -39,7 +39,7 @@ pub struct TrackingTable(Mutex<Table>);
 #[derive(Default)]
 struct Table {
     clients: BTreeMap<u64, Reader>,
-    /// By the key's hash, so that the next one after any other is a random one.
+    /// Ordered by key hash, so that evicting entries in order picks random keys.
     keys: BTreeMap<u64, Entry>,
     prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
     /// The number of ids in all entries.
@@ -48,7 +48,7 @@ struct Table {
     /// 0 for no limit.
     max_keys: usize,
     last_evicted: u64,
-    /// Counts changes.
+    /// A logical clock that advances with each change.
     time: u64,
     /// When a key of each bucket last changed. Empty while there is no client.
     changed_at: Vec<u64>,
@@ -57,7 +57,7 @@ struct Table {
 
 struct Entry {
     key: Bytes,
-    /// Ascending. Some may have left.
+    /// Sorted client ids, possibly including disconnected clients.
     clients: SmallVec<[u64; 2]>,
 }
 
@@ -66,7 +66,7 @@ struct Reader {
     deliver: Box<dyn Fn(Invalidation) + Send>,
     hold_back: HoldBack,
     held: InvalidationQueue,
-    /// When its last command began.
+    /// The table's logical time when the client's last command began.
     began_at: u64,
 }
 
@@ -114,7 +114,7 @@ impl TrackingTable {
         }
     }
 
-    /// Removes a client. Its ids leave the entries later.
+    /// Removes a client. Its id is removed from the key entries lazily.
     pub fn disable(&self, client: u64) {
         let mut table = self.0.lock();
         table.remove_client(client);
@@ -124,7 +124,7 @@ impl TrackingTable {
                 ..Table::default()
             };
             let former = std::mem::replace(&mut *table, empty);
-            // Writers need not wait while it is freed.
+            // Release the lock before freeing the old table, so that writers do not wait.
             drop((table, former));
         }
     }
@@ -136,7 +136,8 @@ impl TrackingTable {
         }
     }
 
-    /// Call it before a client's command starts, and with [`HoldBack::Nothing`] once its replies are on their way.
+    /// Sets which invalidations are delayed. Call before a client's command starts, and with [`HoldBack::Nothing`] once its
+    /// replies are queued for sending.
     pub fn hold_back(&self, client: u64, hold_back: HoldBack) {
         let Table { clients, time, .. } = &mut *self.0.lock();
         if let Some(reader) = clients.get_mut(&client) {
@@ -154,7 +155,8 @@ impl TrackingTable {
         }
     }
 
-    /// Remembers keys that a client's last command has read. Those that may have changed since it began are invalidated behind its reply.
+    /// Tracks the keys that a client's last command has read. Keys that may have changed since it began are invalidated after its
+    /// reply.
     pub fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
         for key in keys {
             let (mut table, hash) = (self.0.lock(), xxh3_64(key));
@@ -170,7 +172,7 @@ impl TrackingTable {
         }
     }
 
-    /// Invalidates those of some keys that one client has read.
+    /// Invalidates `keys` for one client, if it has read them.
     pub fn invalidate_for<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
         for key in keys {
             self.0
@@ -193,7 +195,7 @@ impl TrackingTable {
         table.evict_excess();
     }
 
-    /// The figures of `INFO`.
+    /// Returns the tracking statistics for `INFO`.
     pub fn facts(&self) -> TrackingFacts {
         let table = self.0.lock();
         TrackingFacts {
@@ -204,7 +206,8 @@ impl TrackingTable {
         }
     }
 
-    /// A client's write may still happen after its next read, and must then be reported in spite of `NOLOOP`.
+    /// Handles a write with an unknown outcome. It may take effect after the client's next read, so it must be reported despite
+    /// `NOLOOP`.
     pub(in crate::replication) fn note_unknown_write(&self, writer: WriterId) {
         let mut table = self.0.lock();
         if let Some(reader) = table
@@ -233,7 +236,7 @@ impl TrackingTable {
         }
         for (prefix, clients) in &table.prefixes {
             let fitting = keys.iter().filter(|key| key.starts_with(prefix));
-            // Copies, or a waiting key would keep its whole page alive.
+            // Copy the keys, so that a queued key does not keep a whole key log page alive.
             let fitting: Vec<Bytes> = fitting.map(|key| Bytes::copy_from_slice(key)).collect();
             for client in clients.iter().take_while(|_| !fitting.is_empty()) {
                 if let Some(reader) = table.clients.get_mut(client) {

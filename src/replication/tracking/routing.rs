@@ -1,4 +1,4 @@
-//! What tracking needs of a view.
+//! The parts of the cluster view that client tracking needs.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -6,16 +6,16 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Health, TRACKING};
 
 pub(super) struct Routing {
-    /// Of the live nodes and the coordinators. While all live peers have the same, they are the only nodes that serve this one's
-    /// clients, and each partition is reported by one of them.
+    /// A hash of the live nodes and the coordinators. While all live peers agree on it, only they serve this node's clients, and
+    /// one of them reports each partition's changes.
     pub digest: u64,
     /// The live peers that can be polled.
     pub peers: Vec<NodeId>,
-    /// Whether all members report their changes.
+    /// Whether all members support client tracking.
     pub is_supported: bool,
     /// Whether all members are live and well.
     pub is_healthy: bool,
-    /// By partition.
+    /// Indexed by partition.
     is_coordinator: Vec<bool>,
 }
 
@@ -41,7 +41,7 @@ impl Routing {
         }
     }
 
-    /// Whether this node coordinates a region, and clients can read it.
+    /// Returns whether this node coordinates a region, and clients can read it.
     pub fn coordinates(&self, region: Region) -> bool {
         region.db != Db::OWN
             && self.is_coordinator.get(usize::from(region.partition.0)) == Some(&true)

@@ -1,4 +1,4 @@
-//! Runs a write command, transaction or script over a draft, and notes what is to be published.
+//! Runs a write command, transaction or script over a draft, and collects its events and messages.
 
 use std::sync::{Arc, Weak};
 
@@ -56,7 +56,7 @@ impl Evaluator {
         })
     }
 
-    /// Has the replica run a command over a draft of its keys, unless its time has passed when it gets them.
+    /// Runs a command over a draft and commits it locally, unless its deadline has passed once its keys are locked.
     #[inline]
     pub(super) fn update<S>(
         &self,
@@ -86,8 +86,7 @@ impl Evaluator {
         )
     }
 
-    /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
-    /// checked the key since.
+    /// Refuses a command whose deadline has passed: its client has received `UNKNOWN`, and may have read the key since.
     pub fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
@@ -121,7 +120,7 @@ impl Evaluator {
         noted: &mut Noted,
         digest_offset: &dyn Fn(&Bytes) -> u128,
     ) -> Answer {
-        // The command may have been started over.
+        // Discard the events of an earlier evaluation, if the command was restarted.
         self.discard(noted);
         if transaction::is(call.spec) {
             transaction::perform(call, draft, digest_offset, &mut |call, command, draft| {
@@ -132,14 +131,15 @@ impl Evaluator {
         }
     }
 
-    /// Gives `WAIT` a dot to ask for. A node that may issue none still removes.
+    /// Issues a dot for a deletion, so that `WAIT` can track it. If this node may not issue dots, the deletion proceeds without
+    /// one.
     pub(super) fn mark_removals(&self, draft: &mut Draft) {
         if self.core.may_give_dots() {
             draft.editor().issue_dot_for_removals();
         }
     }
 
-    /// Takes back what was noted of a draft that is not committed.
+    /// Discards the events, messages and `WATCH` corrections of an uncommitted draft.
     pub fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();
@@ -187,7 +187,7 @@ impl Evaluator {
         answer
     }
 
-    /// Runs a script over a draft as this node's.
+    /// Runs a script over a draft, registered as running on this node.
     fn run_held(
         &self,
         call: &Call,
@@ -252,8 +252,8 @@ impl Evaluator {
         script::perform(call, draft, around)
     }
 
-    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies meets damage: after its commit no
-    /// other owner could run it.
+    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies reads damaged data, because no
+    /// other owner could rerun it after the commit.
     pub fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
         if !transaction::is(spec) && !script::is(spec) {
             return evaluate();

@@ -1,15 +1,14 @@
-//! The fan-out of a write to a sloppy quorum: owners are sent the delta, stand-ins are sent it to
-//! keep, and a replica that fails or is slow is replaced by the next stand-in of the preference
-//! list (paper §4.6).
+//! Sends a write to a sloppy quorum. Owners apply the delta, and stand-ins also store it as a hint. The next stand-in in the
+//! preference list replaces a failed or slow replica (Dynamo paper, §4.6).
 //!
 //! ```text
-//! told at once ─▶ answers ─▶ enough nodes that count have it: answered; the rest goes on behind the reply
-//!                    ├─▶ failed, refused, or late: the next stand-in keeps it for that owner
-//!                    └─▶ deposed, or a conflict: the coordinator must think again
+//! send to all ─▶ responses ─▶ a quorum has stored it: reply, and continue in the background
+//!                    ├─▶ failed, refused or late: the next stand-in stores a hint for that owner
+//!                    └─▶ deposed, or a conflict: see `resolve`
 //! ```
 //!
-//! A small delta goes to an owner in its [stream](crate::replication::change_stream). While that is on time, a fan-out has no call,
-//! timer or task of its own.
+//! A small delta is sent in the owner's [stream](crate::replication::change_stream). Unless the stream is late, the fan-out needs
+//! no call, timer or task of its own.
 //!
 //! A slow owner and its stand-in may both get the delta, which is harmless: W counts distinct nodes. If the nodes that
 //! have it are in fewer than `write-zones` zones, a stand-in of a missing zone gets it too.
@@ -43,32 +42,31 @@ use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
 use crate::storage::{CommitWait, Ticket};
 
-/// A delta with more rows would hold up the others of its batch.
+/// A delta with more rows is sent separately, so that it does not delay a batch.
 const STREAMED_ROWS: usize = 256;
 
-/// A short list of nodes.
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
-/// What a replica has made of a delta: it is stored, unless there is an exception.
+/// A replica's response to a delta. `Ok(None)` means that it was stored normally.
 type Ack = Result<Option<Exception>, CallError>;
 
-/// How a replica's answer will come.
+/// The source of a pending acknowledgement.
 enum Expected {
-    /// With its batch of the stream.
+    /// The response to a batch in the change stream.
     Streamed(Receipt),
-    /// By a call of its own.
+    /// The response to a separate request.
     Called(Call),
-    /// It is this node's own commit.
+    /// The local commit.
     Committed(Ticket, CommitWait),
 }
 
-/// What a look at the expected answers came to.
+/// The result of polling the pending acknowledgements.
 enum Polled {
-    /// The replica at this place of those that are pending has answered.
+    /// The replica at this index of `pending` has responded.
     Answer(usize, Ack),
-    /// None has, but a batch will wake the task in time, by its answer or by being late.
+    /// No response yet. A stream batch will wake the task when it is acknowledged or overdue.
     Timely,
-    /// None has, and only a timer of the caller's would end the wait.
+    /// No response yet, and the caller must set its own timer.
     Unwatched,
 }
 
@@ -80,12 +78,12 @@ pub(in crate::replication) struct Under {
     /// Whether stand-ins check a conditional delta for conflicts. Their rows are often stale, so
     /// they never check in a strict quorum, and only once in a sloppy one.
     pub stand_ins_check: bool,
-    /// Whether it is a strict write that was decided under that term, see [`written`](super::strict).
+    /// Whether this is a strict write whose term replicas must record: see [`strict`](super::strict).
     pub exact: bool,
 }
 
 impl Under {
-    /// For a delta that is no strict write, and that stand-ins do not check.
+    /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
     pub fn plain(term: Option<Term>) -> Under {
         Under {
             term,
@@ -95,15 +93,14 @@ impl Under {
     }
 }
 
-/// A call on its way.
 pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
 
-/// A delta on its way to the replicas.
+/// The state of replicating one delta.
 pub(in crate::replication) struct FanOut {
     delta: Delta,
-    /// How long a peer takes for it says nothing about that peer.
+    /// Large deltas are excluded from the peers' latency statistics.
     is_large: bool,
-    /// Held while its replicas may have to fetch something, and a client waits.
+    /// Makes a new coordinator wait while replicas may be fetching this write's data for a waiting client.
     slow: Option<SlowWrite>,
     conditional: bool,
     stand_ins_check: bool,
@@ -111,14 +108,14 @@ pub(in crate::replication) struct FanOut {
     pending: SmallVec<[(ReplicaSlot, Expected); 3]>,
     /// The nodes that were sent the delta or have it: none gets it twice.
     used: Nodes,
-    /// The nodes that a stand-in has replaced: once is enough.
+    /// The nodes that a stand-in has already replaced.
     replaced: Nodes,
     /// The replicas that have stored the delta.
     stored: SmallVec<[ReplicaSlot; 4]>,
-    /// How many owners there are on each side: see [`ReplicaSlots::owners`].
+    /// The numbers of current and pending owners: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
     began: Instant,
-    /// When those that have not answered are late; known once a timer is needed.
+    /// When pending replicas count as late. Computed only once a timer is needed.
     late_at: Option<Instant>,
     hurried: bool,
     /// The latest term that a replica named.
@@ -127,14 +124,13 @@ pub(in crate::replication) struct FanOut {
     conflicts: Nodes,
 }
 
-/// The result of a fan-out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::replication) enum FanOutResult {
-    /// Enough have it.
+    /// A quorum has stored the delta.
     Enough,
     /// A replica reported a later term or a conflict.
     Doubted,
-    /// Too few have it, and nobody is left to ask, or no time.
+    /// No quorum was reached before the replicas or the time ran out.
     Short,
 }
 
@@ -170,8 +166,8 @@ impl Replicator {
         })
     }
 
-    /// Sends the delta to all other replica slots, in order. The calls leave before this returns.
-    /// A stand-in that coordinates keeps the hint itself.
+    /// Sends the delta to all other replicas; the requests are queued before this returns. If this node is a stand-in, it also
+    /// stores a hint.
     pub fn start_fan_out(
         &self,
         replica_slots: &ReplicaSlots,
@@ -215,8 +211,8 @@ impl Replicator {
                 ..
             }) = &mut request
             {
-                // Any rival write shares an owner in force with this one. The others may still
-                // hold rows of an earlier ownership, and would report conflicts that are none.
+                // Only current owners check for conflicts, since any competing write reaches one of them. Pending owners may hold
+                // stale rows, and would report false conflicts.
                 *checks = conditional && owner.roles[0] != QuorumRole::Neither;
             }
             let expected = if is_small && self.core.sends_batches_to(&view, owner.node) {
@@ -281,14 +277,14 @@ impl Replicator {
     /// stand-in.
     pub fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
         fan_out.release_term();
-        // What is dropped here, a sync heals.
+        // Do not keep a very large delta in memory. Anti-entropy repairs any replica that misses it.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
             return self.core.env.drop_aside(fan_out);
         }
         let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
         let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
-        // How long a call takes, and whether it fails, says something about its peer.
+        // Even without stand-ins, await separate calls, because they measure the peer's latency and health.
         let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
         if is_watched
             && !fan_out.pending.is_empty()
@@ -298,7 +294,7 @@ impl Replicator {
         }
     }
 
-    /// Leaves a fan-out with a batch that is on time, or else with a task.
+    /// Handles the remaining acknowledgements: by callback while stream batches are on time, and otherwise in a task.
     fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
@@ -318,7 +314,7 @@ impl Replicator {
         }
     }
 
-    /// The first receipt has news. If that is no answer, it is late.
+    /// Continues a fan-out when its first pending batch is acknowledged or overdue.
     fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
         let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
         match delivery {
@@ -330,7 +326,7 @@ impl Replicator {
     fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         self.core.env.clone().spawn(Box::pin(async move {
             let deadline = fan_out.began + self.core.timeout;
-            // Nobody waits any more: there is time to wait for replicas that are only slow.
+            // No client is waiting, so give slow replicas the full timeout before using stand-ins.
             fan_out.hurried = true;
             while let FanOutResult::Doubted = fan_out.await_acks(&self, Need::MORE, deadline).await
             {
@@ -380,7 +376,7 @@ impl Replicator {
             .unwrap_or(none)
     }
 
-    /// Adds this node's own commit to a fan-out, where it counts as its replica slot does.
+    /// Adds the local commit to a fan-out as this node's acknowledgement.
     pub fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
         let replica_slot = self.replica_slot_here(slots);
         let expected = Expected::Committed(ticket, CommitWait::default());
@@ -390,8 +386,7 @@ impl Replicator {
 }
 
 impl FanOut {
-    /// Waits until as many replicas that count have it as are needed, or one reports a later term
-    /// or a conflict.
+    /// Waits until a quorum has stored the delta, or a replica reports a later term or a conflict.
     pub async fn await_acks(
         &mut self,
         replicator: &Replicator,
@@ -445,7 +440,8 @@ impl FanOut {
         }
     }
 
-    /// Looks for an answer. This node's commit is only waited for if it `awaits_commit`: a batch of the stream leads it.
+    /// Polls for an acknowledgement. Waits on the local commit only if `awaits_commit`; otherwise the stream's batch drives that
+    /// commit.
     fn poll(
         &mut self,
         replicator: &Replicator,
@@ -484,7 +480,7 @@ impl FanOut {
         let peers = peers.filter(|(_, expected)| !matches!(expected, Expected::Committed(..)));
         let late = peers.map(|(it, _)| replicator.peer_latencies.give_up_after(it.node));
         let late = late.max().unwrap_or(Duration::ZERO);
-        // There must be time left for the stand-in.
+        // Cap the wait, so that enough time remains to try a stand-in.
         let most = STAND_IN_AFTER.of(replicator.core.timeout);
         let late = if self.is_large { most } else { late.min(most) };
         *self.late_at.get_or_insert(self.began + late)
@@ -502,8 +498,8 @@ impl FanOut {
         })
     }
 
-    /// Whether the delta is in too few zones. If it was sent to no node of a zone, a stand-in there
-    /// keeps it for an owner of that zone.
+    /// Returns whether too few zones have stored the delta. In a sloppy quorum, also sends it to a stand-in in each zone not yet
+    /// reached.
     fn reach_zones(&mut self, replicator: &Replicator, need: Need) -> bool {
         let view = replicator.core.view.load();
         let region = self.delta.region;
@@ -528,7 +524,7 @@ impl FanOut {
         true
     }
 
-    /// How many replicas that count have stored the delta, on one side of a layout change.
+    /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
     pub fn have(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
@@ -536,7 +532,7 @@ impl FanOut {
             .count()
     }
 
-    /// The error if no more replicas store the delta.
+    /// Returns the error that describes the missed quorum.
     pub(super) fn shortfall(&self, replicator: &Replicator, need: Need) -> WriteError {
         let lacks = need.lacks_zones(
             &replicator.core.view.load(),
@@ -550,49 +546,46 @@ impl FanOut {
         }
     }
 
-    /// The replicas that have stored the delta.
     pub(super) fn stored(&self) -> &[ReplicaSlot] {
         &self.stored
     }
 
-    /// The replicas that have not answered yet.
+    /// Returns the replicas that have not answered yet.
     pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
         self.pending
             .iter()
             .map(|(replica_slot, _)| replica_slot.node)
     }
 
-    /// No client waits for its acknowledgements any more, so no new coordinator has to.
+    /// Stops delaying a new coordinator, once no client waits for this write.
     pub(super) fn release_term(&mut self) {
         self.slow = None;
     }
 
-    /// The time since the fan-out began.
     pub(super) fn took(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// The delta that is being sent.
     pub(super) fn delta(&self) -> &Delta {
         &self.delta
     }
 
-    /// Whether its command looked before it wrote.
+    /// Returns whether the write depends on data that its command read.
     pub(super) fn is_conditional(&self) -> bool {
         self.conditional
     }
 
-    /// The latest term that a replica named.
+    /// Returns the latest term that a replica named.
     pub fn deposed(&self) -> Option<Term> {
         self.deposed
     }
 
-    /// A later term was granted here.
+    /// Records that a later term exists.
     pub(super) fn depose(&mut self, term: Term) {
         self.deposed = self.deposed.max(Some(term));
     }
 
-    /// The replicas with versions that the delta did not see.
+    /// Returns the replicas with versions that the delta did not see.
     pub(super) fn conflicts(&self) -> &[NodeId] {
         &self.conflicts
     }
@@ -616,7 +609,7 @@ impl FanOut {
         self.pending.push((replica_slot, Expected::Called(call)));
     }
 
-    /// Takes in the answer of the replica at a place of those that are pending.
+    /// Handles the response of the replica at index `at` of `pending`.
     fn take(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
         let (replica_slot, expected) = self.pending.remove(at);
         let node = replica_slot.node;
@@ -658,8 +651,7 @@ impl FanOut {
         }
     }
 
-    /// Each replica that has not answered by now gets a stand-in; if it answers later, so much the
-    /// better.
+    /// Sends the delta to a stand-in for each replica that has not responded. Late responses still count.
     fn hurry(&mut self, replicator: &Replicator) {
         self.hurried = true;
         let me = replicator.core.view.load().me;
@@ -692,7 +684,6 @@ impl FanOut {
     }
 }
 
-/// The delta that a request carries.
 fn delta_in(request: Request) -> Delta {
     match request {
         Request::Delta(DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. }) => {

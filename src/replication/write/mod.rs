@@ -1,14 +1,14 @@
-//! An unfenced write: evaluate under a term, commit here, tell the other replica slots, answer at W. It serves where a write
-//! cannot be a [step](super::step), and on a single node.
+//! Unfenced writes: evaluate under a term, commit locally, send the delta to the other replicas, and reply after W
+//! acknowledgements. Used on a single node, and where a write cannot be a [step](super::step).
 //!
 //! ```text
-//! authoritative ────────▶ evaluate ─▶ tell ─▶ W have it ─▶ reply
-//! not ─▶ claim ─▶ hear ──────┘          │
+//! authoritative ────────▶ evaluate ─▶ send ─▶ W have stored it ─▶ reply
+//! not ─▶ claim ─▶ read ──────┘          │
 //!                    ▲                  └─▶ deposed, or a conflict: see `resolve`
 //!                    └──────────────────────────┘
 //! ```
 //!
-//! A command that changed nothing, or failed on what it found, is answered by [`unchanged`].
+//! [`unchanged`] handles commands that changed nothing, or failed because of the data that they read.
 //!
 //! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
 //! `peer-timeout-ms` at most. At other times it is refused at once.
@@ -62,19 +62,18 @@ use crate::resp::Reply;
 /// A change that is committed here, with its fan-out.
 type Replicated = Commit<Box<FanOut>>;
 
-/// A write on its way.
+/// The state of an unfenced write in progress.
 pub(super) struct Writing {
     pub region: Region,
     pub task: Task,
     pub command: WriteCommand,
     pub need: Need,
-    /// Until when it may take.
     pub deadline: Instant,
-    /// Its client was told that the outcome is unknown.
+    /// Whether the client has already received `UNKNOWN`.
     pub abandoned: bool,
     /// Whether the write was evaluated again after the peers' versions were merged.
     pub reevaluated: bool,
-    /// How often it has started over.
+    /// How many times the write has been restarted.
     repeats: u32,
     /// Counts the write towards this node's load.
     _entered: Entered,
@@ -85,13 +84,13 @@ pub(super) struct Writing {
 /// A write that was evaluated and committed here, and is being replicated.
 pub(super) struct Attempt {
     pub reply: Reply,
-    /// Done, unless it was withdrawn and its second evaluation failed.
+    /// `Done`, unless the write was withdrawn and its second evaluation failed.
     pub outcome: CommandOutcome,
     /// The term under which the delta is sent.
     pub term: Term,
-    /// The last dot that it gave.
+    /// The last dot that the write issued.
     pub last: Dot,
-    /// It ended counters' runs, whose sums only its reply tells.
+    /// Whether the write deleted or overwrote a counter, whose total a second evaluation could not read again.
     pub took_sums: bool,
     pub fan_out: Box<FanOut>,
 }
@@ -206,7 +205,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// Whether enough nodes are in reach to write some key of the first database.
+    /// Returns whether a write quorum is reachable for at least one partition of database 0.
     pub fn reaches_a_write_quorum(&self) -> bool {
         let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
@@ -262,7 +261,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// A coordinator that is not authoritative may lack what a quorum has: it claims a term, asks, and only then evaluates.
+    /// Claims a term and reads from peers before it evaluates the write, because this node may lack acknowledged writes.
     pub(super) async fn write_after_asking(
         self: Arc<Self>,
         mut writing: Writing,
@@ -322,9 +321,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Waits until this node may issue dots and claim terms, leaving a quarter of a timeout before `deadline`.
-    /// After a start, or a doubt about the actor, it soon may or sees another coordinator, so a
-    /// command waits rather than fails.
+    /// Waits until this node may issue dots and claim terms, at most until `DOTS_MARGIN` before `deadline`. Verifying the actor
+    /// id, as after a start, is brief, so commands wait instead of failing.
     async fn await_dots(&self, deadline: Instant) {
         let latest = before(deadline, DOTS_MARGIN.of(self.core.timeout));
         let may_write = async {
@@ -334,7 +332,8 @@ impl UnfencedWriter {
         let _ = timeout_at(latest, may_write).await;
     }
 
-    /// Too few may be seen only because the view is a moment old: then the next one may show more, or another coordinator.
+    /// Checks that enough replicas are live. Shortly after a view change, waits for the next view, which may have more replicas
+    /// or another coordinator.
     async fn await_replica_slots(&self, writing: &Writing) -> Result<(), WriteError> {
         let Writing { region, need, .. } = *writing;
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
@@ -360,7 +359,7 @@ impl UnfencedWriter {
     async fn await_authority(&self, writing: &Writing) {
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         if self.core.view.load().is_proxy(writing.region) {
-            // It never is authoritative here: owners that are not ready have to be asked each time.
+            // A substitute for owners that are not ready never becomes authoritative, so it must pull from them each time.
             let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
@@ -400,7 +399,7 @@ impl UnfencedWriter {
                 {
                     return Err(why);
                 }
-                // A live replica may answer the next time.
+                // Back off and retry, since a live replica may respond next time.
                 Err(_) => self.terms.step_back(tried + 2).await,
                 term => return term,
             }
@@ -441,7 +440,7 @@ impl UnfencedWriter {
             }
             return Ok((granted_term.term, vetted));
         }
-        // Others must be asked to grant it, next time.
+        // Drop the grants, so that the next try requests the term from other owners.
         self.terms.let_go(region.partition, granted_term.term);
         if strict {
             Err(WriteError::FewAnswers {
@@ -453,8 +452,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// The replicas to read before a write is evaluated: the owners that granted the term, then, in
-    /// a sloppy quorum, the other replica slots.
+    /// Returns the replicas to read before a write is evaluated: the owners that granted the term, then, in a sloppy quorum, the
+    /// other replica slots.
     fn peers_to_read(
         &self,
         granted_term: &GrantedTerm,
@@ -489,8 +488,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Runs the command over a draft, commits it here and tells the other replica slots, in the order of changes.
-    /// `check` may refuse first, under the region's lock.
+    /// Runs the command over a draft, commits it locally, and sends the delta to the other replicas in commit order. `check` runs
+    /// first, under the region's lock, and may refuse the write.
     fn evaluate(
         &self,
         writing: &Writing,
@@ -529,7 +528,7 @@ impl UnfencedWriter {
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
-    /// What was evaluated, as an attempt.
+    /// Builds the `Attempt` for an evaluated write; `None` if it changed nothing.
     pub(super) fn attempted(
         &self,
         region: Region,
@@ -564,7 +563,7 @@ impl UnfencedWriter {
         )
     }
 
-    /// Answers when enough replicas have the change. The others' acknowledgements are not waited for.
+    /// Waits for a write quorum, resolving any conflicts, and returns the write's result.
     pub(super) async fn conclude(
         self: Arc<Self>,
         writing: Writing,
@@ -674,7 +673,7 @@ impl UnfencedWriter {
             .map(|replica_slot| replica_slot.node)
             .collect();
         if nodes.is_empty() {
-            // It changed nothing: this node alone decided so.
+            // A write that changed nothing has no acknowledgements, so report only this node.
             nodes.push(self.core.view.load().me);
         }
         self.core.reported(finished, *region, need.replicas, nodes)
@@ -686,7 +685,7 @@ fn too_few(why: impl Display) -> Finished {
     Finished::not_done(why)
 }
 
-/// Whether enough replicas can be told, and this node may coordinate.
+/// Checks that enough replicas are reachable, and that this node may coordinate.
 fn check_slots(
     view: &ClusterView,
     replica_slots: &ReplicaSlots,

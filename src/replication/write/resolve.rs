@@ -1,21 +1,19 @@
 //! Conflict resolution.
 //!
-//! A write whose coordinator was deposed, or that met versions which it had not seen, is not answered yet (see
-//! rule 7 (terms)). The coordinator takes a new term if it needs one, hears of the rows again, and looks at what became
-//! of what it wrote:
+//! If a replica reports a later term or a conflicting version, the write's reply is delayed (see rule 7 (terms)). The coordinator
+//! claims a new term if needed, reads the rows again, and decides:
 //!
-//! - nothing lives beside it that it did not know of: the reply stands, and the same delta is told again; unless it tells of
-//!   what it replaced, and that may have been replaced and removed before;
-//! - it only counted: nobody is in conflict with that, but the reply is counted again;
-//! - something lives beside it: what it wrote is withdrawn, and the command evaluated again, in one draft.
+//! - No concurrent version exists: the reply stands, and the delta is resent. The exception is a reply that depends on a replaced
+//!   value, which another coordinator may already have overwritten and deleted.
+//! - The write only incremented a counter: increments never conflict, but the reply is recomputed.
+//! - A concurrent version exists: the write is withdrawn and the command is evaluated again, in one draft.
 //!
-//! What a conditional command wrote and another write replaced meanwhile cannot be judged any more:
-//! the outcome is unknown. Nor can what a removal took away be given back: see
+//! If a conditional write has been overwritten meanwhile, its outcome is unknown. A deletion cannot be withdrawn: see
 //! [`UnfencedWriter::judge_taken`].
 //!
-//! After its timeout a command is never evaluated again. Its write is still followed for a while, and withdrawn if
-//! another coordinator wrote beside it. Terms are compared before and after the rows are read, because a conflict may
-//! be reported before the later term is.
+//! A command is never evaluated again after its timeout. Its write keeps replicating for a while, and is withdrawn if another
+//! coordinator wrote concurrently. Terms are compared before and after the rows are read, because a conflict may be reported
+//! before the later term is.
 
 use tokio::time::Instant;
 
@@ -37,18 +35,19 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::resp::Reply;
 
-/// How often a conflict is resolved at most once a write's deadline has passed. Each try is itself a sign of progress.
+/// The limit on conflict resolution tries once the deadline has passed. Each try counts as progress, and would otherwise extend
+/// the deadline forever.
 const LATE_TRIES: u32 = 3;
 
-/// What to do with an attempt.
+/// The decision about a write that met a conflict or a later term.
 enum Judgement {
-    /// Its reply is right.
+    /// The write and its reply remain valid.
     Stands,
-    /// This is its reply.
+    /// The write remains valid, with this corrected reply.
     Replies(Reply),
-    /// It is to be evaluated again.
+    /// The write must be withdrawn and evaluated again.
     Again,
-    /// Nobody can tell.
+    /// The outcome cannot be determined.
     Unknown,
 }
 
@@ -75,8 +74,7 @@ impl UnfencedWriter {
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
-    /// Turns an attempt that met a later term or a conflict into a fresh one. `tried` says how
-    /// often that was done.
+    /// Replaces an attempt that met a later term or a conflict with a new one. `tried` counts the earlier resolutions.
     async fn resolve_conflict(
         &self,
         writing: &Writing,
@@ -86,8 +84,8 @@ impl UnfencedWriter {
         let region = writing.region;
         let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
-        // The takeover below waits for a rival's large writes, and the rival's would wait for this one. Without a rival, a
-        // successor is to go on waiting.
+        // Competing coordinators wait for each other's large writes before a takeover, so release this write to avoid a deadlock.
+        // Without a competitor, keep it registered.
         if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
             attempt.fan_out.release_term();
         }
@@ -100,7 +98,7 @@ impl UnfencedWriter {
         }
         let (term, _) = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
-            // A node that held a term in between may not have answered yet.
+            // Treat the write as deposed: another node may have held a term in between, and not yet responded.
             attempt.fan_out.depose(term);
         }
         let replica_slots = self.core.view.load().replica_slots(region);
@@ -108,8 +106,8 @@ impl UnfencedWriter {
             self.core
                 .replica
                 .outcome(region, attempt.fan_out.delta(), self.core.env.now_ms())?;
-        // A superseded write stands under no term. A write with a sibling keeps its original term,
-        // since the sibling may have been acknowledged under a later one.
+        // Record the new term only for a write that is still valid. A superseded write gets none, and one with a sibling keeps
+        // its original term, since the sibling may have been acknowledged under a later one.
         let stands = outcome == WriteOutcome::Stands
             || outcome == WriteOutcome::Contested && term == attempt.term;
         let exact = stands && self.is_exact(writing);
@@ -137,9 +135,8 @@ impl UnfencedWriter {
         Ok(())
     }
 
-    /// Whether every later coordinator will see this write once it is acknowledged: the quorum is
-    /// strict, and no smaller than configured. Excludes writes with a client's context, whose
-    /// siblings must stay.
+    /// Returns whether every later coordinator will see this write once it is acknowledged: the quorum is strict, and no smaller
+    /// than configured. Excludes writes with a client's context, whose siblings must stay.
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
         let set = self
@@ -152,8 +149,8 @@ impl UnfencedWriter {
         need.strict && need.replicas >= set && !names_its_context(writing)
     }
 
-    /// Whether a node that coordinated later than `term` had seen what was written under it, or
-    /// nobody can tell.
+    /// Returns whether a coordinator with a term later than `term` has seen these dots. Also returns true if that cannot be
+    /// determined.
     async fn is_built_on(&self, region: Region, dots: &[Dot], term: Term) -> bool {
         match self.ask_for_terms(region, dots).await {
             KnownTerms::Terms(terms) => terms.iter().any(|later| *later > remembered(term)),
@@ -177,8 +174,8 @@ impl UnfencedWriter {
         let went_on_for_good =
             attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
         match outcome {
-            // A client's context says what a PUT replaces, whatever else is there: siblings are its
-            // answer, and a client that has seen what it wrote must be able to name it.
+            // The client's context defines what the write replaces, and siblings are an expected result. The write must also keep
+            // its dot, which may already be in another client's context.
             _ if names_its_context(writing) => Judgement::Stands,
             // The replica that reported the conflict had no version unknown to the evaluation: it
             // is a future owner with a stale row. Any change to the attempt since then came from
@@ -224,8 +221,8 @@ impl UnfencedWriter {
                     _ => Judgement::Unknown,
                 }
             }
-            // The later coordinator may have removed it as a deposed write, which only that node
-            // remembers. Acknowledging it would then lose it to a value that is older.
+            // A later coordinator may have removed this write as deposed, which only that node records. Acknowledging the write
+            // could then lose it to an older value.
             WriteOutcome::Replaced
                 if !writing.abandoned
                     && attempt.fan_out.deposed().is_some()
@@ -238,11 +235,9 @@ impl UnfencedWriter {
                 Judgement::Stands
             }
             WriteOutcome::Replaced => Judgement::Unknown,
-            // Withdrawing the write would also lose the value that it replaced, which may have been
-            // acknowledged. The rival may be a write of unknown outcome whose coordinator never saw
-            // that value. So both stay, as siblings. Meanwhile a coordinator with a later term may
-            // have seen another result, and so may clients that read from stand-ins in a sloppy
-            // database.
+            // Keep both values as siblings. Withdrawing the write would also lose the value that it replaced, which may have been
+            // acknowledged and which the competing write may never have seen. The reply is uncertain if a later coordinator, or a
+            // client reading from stand-ins, may have seen another result.
             WriteOutcome::Contested if conditional && went_on => {
                 let certain = strict && attempt.fan_out.deposed().is_none();
                 let answers = certain || writing.abandoned || !writing.need.strict;
@@ -256,8 +251,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// A strict increment must answer a number that no other one answers. Counted again it would
-    /// get the number of a later increment that includes it, made here or by another coordinator.
+    /// Judges a strict increment, whose reply must be unique. A recomputed reply could equal that of a later increment that
+    /// already includes this one.
     fn judge_strict_increment(
         &self,
         attempt: &Attempt,
@@ -266,7 +261,7 @@ impl UnfencedWriter {
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
         let last = attempt.last;
-        // Before the rows are read, so that they show every increment that it includes.
+        // Recompute the reply first, so that the rows read below contain every increment that it includes.
         let counted = self.count_again(delta);
         let mut has_rival = false;
         let mut is_overtaken = false;
@@ -282,7 +277,7 @@ impl UnfencedWriter {
                 if version.dot.actor == last.actor && matches!(version.payload, Payload::Share(_)) {
                     is_overtaken |= version.dot.counter > last.counter;
                 } else {
-                    // After a first resolution `kept` may name more than the reply has counted.
+                    // After an earlier resolution, `kept` may list versions that the reply does not include.
                     has_rival |= tried > 0 || !delta.kept.contains(&version.dot);
                 }
             }
@@ -318,14 +313,14 @@ impl UnfencedWriter {
                 Judgement::Stands
             }
         } else if left && only_removes && !attempt.took_sums {
-            // Increments elsewhere count as if they had come after it.
+            // Repeat the deletion. Concurrent increments count as if they came after it.
             Judgement::Again
         } else {
             Judgement::Stands
         }
     }
 
-    /// Whether a row holds a version that the removal had not seen.
+    /// Returns whether a row holds a version that the removal had not seen.
     fn has_left_something(&self, delta: &Delta) -> bool {
         let now = self.core.env.now_ms();
         delta
@@ -338,9 +333,8 @@ impl UnfencedWriter {
             })
     }
 
-    /// What an increment is to answer, now that others have become known: what the counter shows
-    /// without this node's increments since. None if the counter is gone: then the command that
-    /// took it away had seen the increment.
+    /// Recomputes an increment's reply: the merged counter value minus this node's later increments. Returns `None` if the
+    /// counter is gone, in which case the deleting command had seen the increment.
     fn count_again(&self, delta: &Delta) -> Option<Reply> {
         let [(row, change)] = delta.rows.as_slice() else {
             return None;
@@ -383,7 +377,7 @@ impl UnfencedWriter {
         let mut fan_out = self
             .replicator
             .start_fan_out(replica_slots, delta, under, conditional);
-        // It is committed here since long, or will be with what is committed now.
+        // The delta is already submitted locally, so the latest ticket covers it.
         self.replicator.commit_here(
             &mut fan_out,
             replica_slots,
@@ -413,7 +407,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// Withdraws what was written and evaluates the command anew, in one draft.
+    /// Withdraws the write and evaluates the command again, in one draft.
     fn evaluate_again(
         &self,
         writing: &Writing,
@@ -493,8 +487,8 @@ impl UnfencedWriter {
     }
 }
 
-/// A write that its client's next command has followed cannot take effect after that one: by a second evaluation, or at a
-/// coordinator that has run the next command without it.
+/// Adjusts a judgement to preserve pipeline order. A write must not take effect after the client's next command, whether by a
+/// second evaluation or at a coordinator that ran that command first.
 fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement) -> Judgement {
     let is_moved = matches!(judgement, Judgement::Again);
     if !writing.task.is_followed || writing.abandoned {
@@ -508,7 +502,7 @@ fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement)
     }
 }
 
-/// What a strict increment wrote that a client waits for.
+/// Returns the dots of a strict increment whose client is still waiting; `None` for other writes.
 fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     let delta = attempt.fan_out.delta();
     let new = || {
@@ -522,7 +516,7 @@ fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
 }
 
-/// Whether a delta writes a value into a head row. Only those are ever removed as deposed.
+/// Returns whether a delta writes a value into a head row. Only those are ever removed as deposed.
 fn sets_strings(delta: &Delta) -> bool {
     let is_value = |version: &Version| matches!(version.payload, Payload::Value(_));
     delta
@@ -531,14 +525,15 @@ fn sets_strings(delta: &Delta) -> bool {
         .any(|(row, change)| RowKey::is_head(row) && change.new.iter().any(is_value))
 }
 
-/// Whether a change takes away what it found and writes nothing in its place.
+/// Returns whether a change deletes versions without writing a new value.
 fn removes(change: &RowChange) -> bool {
     let leaves_counter_tombstone =
         |version: &Version| matches!(version.payload, Payload::CounterTombstone(_));
     !change.superseded.is_empty() && change.new.iter().all(leaves_counter_tombstone)
 }
 
-/// Whether a client's context says what the command replaces: that of DYNAMO PUT and DEL, not of the commands between nodes.
+/// Returns whether a client's causal context defines what the command replaces, as in `DYNAMO PUT` and `DYNAMO DEL`. False for
+/// internal commands.
 fn names_its_context(writing: &Writing) -> bool {
     writing.task.spec.has(Mark::NamesContext)
 }

@@ -7,8 +7,8 @@
 //! its coordinator was deposed. That value is removed, or plain reads could show it instead of the
 //! other.
 //!
-//! Nothing of this is stored or pulled. A node that may have forgotten says so, as does one that took the place of an owner
-//! that knew. Unless N − W + 1 others remember, both values then stay, as siblings.
+//! These records are neither persisted nor replicated. A node that may lack them, such as a restarted or new owner, reports that.
+//! Unless N − W + 1 others have them, both values then stay as siblings.
 //!
 //! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
 //! refuses: continuing from the wrong value would lose an acknowledged APPEND.
@@ -33,25 +33,25 @@ use crate::replication::Task;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::read::Asking;
 
-/// Runs of writes that are remembered of a partition. One coordinator makes one, as long as nothing comes between.
+/// The number of dot ranges whose terms are kept per partition. Consecutive writes of one coordinator form one range.
 const REMEMBERED: usize = 64;
 
-/// Intervals of forgotten dots that a region keeps apart. Beyond that it adds at most one for each actor.
+/// The number of exact intervals of forgotten dots per region. Beyond that, an actor's intervals are merged into one.
 const FORGOTTEN_INTERVALS: usize = 64;
 
-/// The term of a founder's writes before any term was claimed. It differs from [`Term::NONE`],
-/// which means that no term is known.
+/// The term recorded for writes of a cluster's first node before any term was claimed. Distinct from [`Term::NONE`], which means
+/// unknown.
 const FOUNDERS: Term = Term {
     number: 0,
     node: NodeId(1),
 };
 
-/// A term as it is remembered.
+/// Returns the term to record, mapping [`Term::NONE`] to [`FOUNDERS`].
 pub(super) fn remembered(term: Term) -> Term {
     max(term, FOUNDERS)
 }
 
-/// Dots that one actor gave one after the other, in writes under one term.
+/// A range of consecutive dots that one actor issued under one term.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     db: Db,
@@ -61,7 +61,7 @@ struct Run {
     term: Term,
 }
 
-/// What is remembered of a partition.
+/// The recorded write terms of one partition.
 #[derive(Debug, Default)]
 struct Remembered {
     runs: Vec<Run>,
@@ -69,7 +69,7 @@ struct Remembered {
     forgotten: BTreeMap<Db, Clock>,
 }
 
-/// Values of a row that were removed.
+/// Values that were removed from a row because their coordinator was deposed.
 struct Removed {
     region: Region,
     row: Bytes,
@@ -77,35 +77,35 @@ struct Removed {
     at: Instant,
 }
 
-/// What is to become of an attempt that is not in its row any more.
+/// Why a write's version is missing from its row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gone {
-    /// A write that had seen it replaced it, as far as is known.
+    /// A later write overwrote it, as far as this node knows.
     Replaced,
-    /// It was removed: it has never taken effect.
+    /// It was removed as a deposed coordinator's write, and never took effect.
     Removed,
-    /// The write that replaced it was removed.
+    /// Ambiguous: another version of the row, which may have overwritten this write, was removed as deposed.
     Either,
 }
 
 /// What is known of the terms under which some versions were written.
 pub(super) enum KnownTerms {
-    /// The latest terms under which they were written or seen.
+    /// For each version, the latest term under which it was written or seen.
     Terms(Vec<Term>),
-    /// A replica may have forgotten, or an owner was removed.
+    /// A replica may have lost its record of the terms, or an owner was removed.
     Forgotten,
-    /// Too few have answered.
+    /// Too few owners responded.
     TooFew,
 }
 
-/// Under which terms strict writes were made, as far as this node was told since it started.
+/// The terms of the strict writes that this node has seen since it started.
 pub(in crate::replication) struct Written {
     places: Vec<Mutex<Remembered>>,
     removed: Mutex<Vec<Removed>>,
 }
 
 impl Written {
-    /// An empty record: the terms of what a node holds when it starts are unknown.
+    /// Creates an empty record, in which the terms of all existing versions are unknown.
     pub(in crate::replication) fn new(replica: &Replica) -> Written {
         let places = (0..replica.partitions().count()).map(|_| Mutex::default());
         let written = Written {
@@ -116,7 +116,7 @@ impl Written {
         written
     }
 
-    /// From now on, to know no term of a dot that these regions have seen means to have forgotten it.
+    /// Marks the terms of all dots seen in these regions as possibly forgotten, unless a term is recorded.
     fn forget(&self, replica: &Replica, regions: impl Fn(Region) -> bool) {
         for region in replica.regions().filter(|region| regions(*region)) {
             if let Some(place) = self.places.get(usize::from(region.partition.0)) {
@@ -137,9 +137,9 @@ impl Written {
         };
         let mut place = place.lock();
         let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
-        // Dots that name no version are noted too, or each removal would begin a new run.
+        // Also record dots that the command both issued and superseded, or each deletion would start a new range.
         let superseded = delta.rows.iter().flat_map(|(_, change)| &change.superseded);
-        // What a command saw and left was seen under its term, too.
+        // Versions that the command read and kept count as seen under its term.
         for dot in new
             .map(|version| version.dot)
             .chain(superseded.copied().filter(|dot| delta.passed(*dot)))
@@ -181,7 +181,7 @@ impl Written {
         });
     }
 
-    /// What became of an attempt that is not there any more.
+    /// Returns why a write's versions are missing from their rows.
     pub(super) fn outcome(&self, attempt: &Delta) -> Gone {
         let removed = self.removed.lock();
         let mut gone = Gone::Replaced;
@@ -233,7 +233,7 @@ impl Remembered {
                 ..
             } = self.runs.remove(0);
             let forgotten = self.forgotten.entry(db).or_default();
-            // Dots that were never noted leave gaps between runs. To count them as forgotten only keeps siblings.
+            // To bound memory, also mark the gaps between ranges as forgotten. At worst this keeps extra siblings.
             let is_full = forgotten.len_intervals() >= FORGOTTEN_INTERVALS;
             forgotten.add_interval(actor, if is_full { 1 } else { first }, last);
         }
@@ -248,17 +248,17 @@ impl Remembered {
 }
 
 impl UnfencedWriter {
-    /// A strict write was made under `term`, or stands under it.
+    /// Records that a strict write was made or confirmed under `term`.
     pub fn note_written(&self, delta: &Delta, term: Term) {
         self.written.note(delta, term);
     }
 
-    /// This node has pulled these regions in place of an owner, or of its former self, that knew the terms of their writes.
+    /// Records that this node copied these regions as a new or recovering owner, and so does not know the terms of their writes.
     pub fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
         self.written.forget(&self.core.replica, regions);
     }
 
-    /// Answers another node that asks under which terms these were written; nothing if this one may have forgotten.
+    /// Returns the terms under which these dots were written; `None` if this node may have forgotten one.
     pub fn written_under(&self, region: Region, dots: &[Dot]) -> Option<Vec<(Partition, Term)>> {
         let terms = self.written.of(region, dots)?;
         Some(
@@ -282,7 +282,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// Whether one of a row's values was written by a strict coordinator, as far as this node knows.
+    /// Returns whether one of a row's values was written by a strict coordinator, as far as this node knows.
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
         let cell = self
             .core
@@ -299,7 +299,8 @@ impl UnfencedWriter {
         dots.len() > 1 && dots.iter().any(is_known)
     }
 
-    /// Says whether enough others were heard.
+    /// Reads a row from the other owners, and removes the values of deposed coordinators. Returns whether enough owners
+    /// responded.
     async fn repair_row(&self, region: Region, row: &Bytes) -> bool {
         let others = self.others_to_read_in(region);
         if self
@@ -329,13 +330,13 @@ impl UnfencedWriter {
                 .is_ok_and(|decided| decided)
     }
 
-    /// How many peers must be read to see every acknowledged write.
+    /// Returns how many peers must be read to see every acknowledged write.
     pub(super) fn others_to_read_in(&self, region: Region) -> usize {
         self.terms
             .others_to_read(region, self.core.quorums.write_of(region.db).into())
     }
 
-    /// The owners of a region that granted what this node holds; nothing if a later term is known.
+    /// Returns the region's live owners that granted this node's term; `None` if it does not hold the latest term.
     fn granted(&self, region: Region) -> Option<Nodes> {
         let view = self.core.view.load_full();
         let granted_term = self.terms.held(region.partition)?;
@@ -344,7 +345,7 @@ impl UnfencedWriter {
         Some(granted)
     }
 
-    /// Whether a key of a command has several values: one of them may be for [`UnfencedWriter::remove_deposed`].
+    /// Returns whether any of a command's keys has siblings, which [`UnfencedWriter::remove_deposed`] may have to resolve.
     pub(super) fn has_siblings(&self, region: Region, task: &Task) -> bool {
         let mut keys = task.call().keys();
         keys.any(|key| {

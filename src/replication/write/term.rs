@@ -10,8 +10,8 @@
 //! for it. A partition whose every row was pulled from those owners since is *authoritative*: its
 //! commands are evaluated at once. Their answers still need a [lease](crate::replication::lease) or a quorum.
 //!
-//! Only a node that takes itself for the coordinator may claim: every claim deposes the current
-//! one. A node that just wants to hold what it should pulls, and claims nothing.
+//! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Other
+//! owners catch up without a claim.
 //!
 //! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
 //! hide the write from the read that follows the grant.
@@ -52,11 +52,10 @@ const TRIES: u32 = 4;
 /// A term of this node, and the owners that granted it.
 #[derive(Debug, Clone)]
 pub struct GrantedTerm {
-    /// The term.
     pub term: Term,
     /// The other owners that granted it.
     pub granted: Nodes,
-    /// When those that did not were asked last, and the partition's owners at that time, pending ones too.
+    /// When grants were last requested. `owners` lists the current and pending owners at that time.
     asked: Instant,
     owners: Nodes,
 }
@@ -76,26 +75,26 @@ impl GrantedTerm {
 #[derive(Default)]
 struct PartitionTerm {
     granted_term: Option<GrantedTerm>,
-    /// The term that is being claimed, or was: it is not claimed again while it is the latest.
+    /// The last term that this node claimed. It is reused while no later term is known.
     claimed: Option<Term>,
     authoritative: bool,
     caught_up: bool,
     /// Owners that have come up and granted nothing since: they may know a later term.
     unasked: Nodes,
-    /// When the latest of them came up.
+    /// When the most recent owner in `unasked` came up.
     came_up: Option<Instant>,
     /// Writes of this node that its replicas may still be fetching.
     slow_writes: usize,
 }
 
-/// Terms that are claimed, by the peer that is asked.
+/// The terms to request from each peer.
 type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
 
-/// What a round of claims came to.
+/// The result of one round of term claims.
 #[derive(Default)]
 struct Claimed {
     granted: BTreeMap<Partition, Nodes>,
-    /// A later term was known somewhere.
+    /// Whether a peer reported a later term.
     refused: bool,
 }
 
@@ -104,7 +103,7 @@ pub struct HeldTerms {
     core: Arc<CoordinatorCore>,
     given_leases: Arc<GivenLeases>,
     places: Vec<Mutex<PartitionTerm>>,
-    /// Held by the command that claims on behalf of all that wait.
+    /// One lock per partition, so that one command claims the term while the others wait.
     turns: Vec<tokio::sync::Mutex<()>>,
 }
 
@@ -124,20 +123,19 @@ impl HeldTerms {
         })
     }
 
-    /// Whether this node may coordinate what it owns of `partition` without asking others first.
+    /// Returns whether this node may coordinate what it owns of `partition` without asking others first.
     pub fn is_authoritative(&self, partition: Partition) -> bool {
         self.authoritative(partition).is_some()
     }
 
-    /// Whether this node may coordinate a region without asking others first.
+    /// Returns whether this node may coordinate a region without asking others first.
     pub fn is_authoritative_in(&self, region: Region) -> bool {
         self.authoritative_in(&self.core.view.load(), region)
             .is_some()
     }
 
-    /// The term under which this node may coordinate a region without asking. None for a region
-    /// that it does not own: it coordinates that only until an owner is ready, and may drop it at
-    /// any time.
+    /// Returns the term under which this node may coordinate a region without asking. None for a region that it does not own: it
+    /// coordinates that only until an owner is ready, and may drop it at any time.
     pub(in crate::replication) fn authoritative_in(
         &self,
         view: &ClusterView,
@@ -147,7 +145,7 @@ impl HeldTerms {
             .filter(|_| view.owns_region(region))
     }
 
-    /// The term under which this node may coordinate what it owns of `partition` without asking.
+    /// Returns the term under which this node may coordinate what it owns of `partition` without asking.
     pub(in crate::replication) fn authoritative(&self, partition: Partition) -> Option<Term> {
         let term = self.with(partition, |place| {
             place
@@ -167,7 +165,7 @@ impl HeldTerms {
         }
     }
 
-    /// Marks a node that is alone as authoritative: it has nobody to ask.
+    /// Marks a node without peers as authoritative.
     pub fn set_authoritative_alone(&self, partition: Partition) {
         self.take_authority(partition, self.core.replica.terms().latest(partition));
     }
@@ -187,12 +185,12 @@ impl HeldTerms {
         self.core.notify_standing();
     }
 
-    /// From now on this node asks before it evaluates: it may have missed something.
+    /// Makes this node read from peers before it evaluates commands, because it may have missed writes.
     pub fn revoke_authority(&self, partition: Partition) {
         self.with(partition, |place| place.authoritative = false);
     }
 
-    /// Whether this node has pulled what enough other owners had of `partition`, since it may have missed something.
+    /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
     pub fn is_caught_up(&self, partition: Partition) -> bool {
         self.with(partition, |place| place.caught_up)
             .unwrap_or(false)
@@ -206,8 +204,8 @@ impl HeldTerms {
         });
     }
 
-    /// How many other owners of a region must grant a term, and be read from, so that every quorum of `write` replicas is
-    /// met: N − W, and one more if this node itself does not count.
+    /// Returns how many other owners must grant a term and be read, to intersect every write quorum: N − W, plus one if this node
+    /// does not vote.
     pub fn others_to_read(&self, region: Region, write: usize) -> usize {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
@@ -218,8 +216,8 @@ impl HeldTerms {
             .min(owners.saturating_sub(owns.into()))
     }
 
-    /// One region of `partition` for all databases that have the same N, and one for each that has its own; with the least W
-    /// that is set there.
+    /// Returns representative regions of `partition`, each with its smallest W: one for all databases with the default N, and one
+    /// for each database with its own N.
     pub fn kinds(
         &self,
         view: &ClusterView,
@@ -242,8 +240,7 @@ impl HeldTerms {
         [rest].into_iter().chain(own).collect()
     }
 
-    /// Whether it is enough to have heard `others` of `partition`: of every region that this node owns, N − W of its other
-    /// owners are among them.
+    /// Returns whether `others` includes N − W other owners of every region of `partition` that this node owns.
     pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
@@ -252,7 +249,7 @@ impl HeldTerms {
         view.owns(partition) && kinds.all(has_responded)
     }
 
-    /// Whether `others` include enough owners of one region to meet every quorum of `write`.
+    /// Returns whether `others` and this node intersect every write quorum of a region.
     pub(in crate::replication) fn is_enough_of(
         &self,
         region: Region,
@@ -262,10 +259,9 @@ impl HeldTerms {
         self.owners_among(region, others) >= self.others_to_read(region, write)
     }
 
-    /// Claims terms of partitions that this node is about to catch up on as their coordinator, and
-    /// returns the terms that it then holds. Those to pull from are [`GrantedTerm::granted`]; those
-    /// to pull from before [`HeldTerms::set_authoritative`] are as many of them as
-    /// [`HeldTerms::is_enough`] wants.
+    /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
+    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::is_enough) of the owners in
+    /// [`GrantedTerm::granted`].
     pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |partition: &Partition| match self.held(*partition) {
             Some(granted_term) => {
@@ -283,7 +279,7 @@ impl HeldTerms {
             .collect()
     }
 
-    /// Makes sure that this node holds terms of its own that are later than these, and returns those that it then holds.
+    /// Claims terms later than those in `spent` where needed, and returns the later terms that this node holds.
     pub(in crate::replication) async fn claim_after(
         &self,
         spent: &[(Partition, Term)],
@@ -304,7 +300,7 @@ impl HeldTerms {
         spent.iter().filter_map(usable).collect()
     }
 
-    /// A node has come up: it may have granted a later term than this one's, to itself perhaps, or forgotten its grant.
+    /// Discards the grants of a node that has just come up. It may have forgotten them, or granted a later term.
     pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring
             .partitions()
@@ -323,8 +319,8 @@ impl HeldTerms {
         }
     }
 
-    /// Whether an owner came up and has not been asked to grant the held term. If it names a later
-    /// term only after a write, that write's outcome may be unknown.
+    /// Returns whether an owner came up and has not been asked to grant the held term. If it names a later term only after a
+    /// write, that write's outcome may be unknown.
     pub(super) fn has_unasked_owner(&self, partition: Partition) -> bool {
         let came_up_since = |place: &mut PartitionTerm| {
             let asked = place
@@ -336,9 +332,8 @@ impl HeldTerms {
         self.with(partition, came_up_since).unwrap_or(false)
     }
 
-    /// Tells the new coordinators of these partitions this node's terms, where those are the
-    /// latest. A node that came up during the claim would otherwise learn of them only when it
-    /// writes.
+    /// Sends this node's terms, where they are the latest, to the partitions' new coordinators. A node that came up during the
+    /// claim would otherwise learn them only when it writes.
     pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
@@ -356,8 +351,8 @@ impl HeldTerms {
         });
     }
 
-    /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
-    /// coordinator while it did not see this node knows a later term, and would say so only when something has been written.
+    /// Requests grants from the owners that came up after this node claimed its terms. Such an owner may have coordinated under a
+    /// later term while disconnected, and would otherwise report that only after a write.
     pub async fn resolve_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
@@ -394,9 +389,8 @@ impl HeldTerms {
         }
     }
 
-    /// The term under which this node coordinates a region, claimed if need be. It may have fewer
-    /// than `others` grants, which is enough only for a sloppy quorum. With `strict` every owner
-    /// that answers soon is heard before it is claimed, see [`HeldTerms::has_unasked_owner`].
+    /// Returns this node's term for a region, claiming one if needed. It may have fewer than `others` grants, which suffices only
+    /// for a sloppy quorum. With `strict`, also waits briefly for the remaining owners: see [`HeldTerms::has_unasked_owner`].
     pub(super) async fn granted_term(
         &self,
         region: Region,
@@ -433,7 +427,7 @@ impl HeldTerms {
         None
     }
 
-    /// How many of these own a region.
+    /// Counts the owners of `region` among `nodes`.
     fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
         let view = self.core.view.load();
         nodes
@@ -442,8 +436,7 @@ impl HeldTerms {
             .count()
     }
 
-    /// Whether the nodes that own the partition now were asked a moment ago: to ask them again is
-    /// of no use.
+    /// Returns whether the current owners were asked for grants so recently that asking again is pointless.
     fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
             && granted_term.owners == self.core.view.load().sharers(partition)
@@ -455,13 +448,13 @@ impl HeldTerms {
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
-    /// The term that this node holds, if no later one is known.
+    /// Returns the term that this node holds, if no later one is known.
     pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
         let granted_term = self.with(partition, |place| place.granted_term.clone())??;
         (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
     }
 
-    /// Has the next command ask others to grant a term: too few of its granters answer.
+    /// Drops a term's grants, so that the next command requests them again. Used when too few of the granting owners respond.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             if place
@@ -475,7 +468,7 @@ impl HeldTerms {
         });
     }
 
-    /// Whether a peer confirms that it knows no later term than this one.
+    /// Returns whether a peer confirms that it knows no later term than this one.
     pub(in crate::replication) async fn is_latest_at(
         &self,
         peer: NodeId,
@@ -487,8 +480,8 @@ impl HeldTerms {
         claimed.granted.contains_key(&partition)
     }
 
-    /// The regions whose term too few owners confirm. Each entry of `held` has a region, its term,
-    /// and the number of confirmations needed.
+    /// Returns the regions whose term too few owners confirm. Each entry of `held` has a region, its term, and the number of
+    /// confirmations needed.
     pub(in crate::replication) async fn outlived(
         &self,
         held: &[(Region, Term, usize)],
@@ -518,8 +511,8 @@ impl HeldTerms {
             .collect()
     }
 
-    /// The granters of a term that are live and still own some of the partition. Owners under a
-    /// newer layout know nothing of the term.
+    /// Returns the granters of a term that are live and still own some of the partition. Owners under a newer layout know nothing
+    /// of the term.
     pub(super) fn live_of(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
         let view = self.core.view.load();
         let owns =
@@ -556,7 +549,7 @@ impl HeldTerms {
         let began = Instant::now();
         let sharers = |at: &Partition| self.core.view.load().sharers(*at);
         let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
-        // This node counts among the granters, and among the replicas of its own writes.
+        // This node also grants the term and stores its own writes, so it too must wait for the leases that it has granted.
         let own_grant = self.given_leases.outlast(&claims);
         let (claimed, ()) = join(self.ask_owners(&claims, enough, grace), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
@@ -578,7 +571,7 @@ impl HeldTerms {
                 .any(|(at, term)| self.core.replica.terms().latest(*at) != *term)
     }
 
-    /// The term that is held, or else the next one.
+    /// Returns this node's last claimed term if it is still the latest, and otherwise a new term.
     fn to_claim(&self, partition: Partition) -> Term {
         let known = self.core.replica.terms().latest(partition);
         if self.with(partition, |place| place.claimed).flatten() == Some(known) {
@@ -613,7 +606,7 @@ impl HeldTerms {
         self.ask_for_grants(by_peer, has_enough, grace).await
     }
 
-    /// Claims, until that is enough and for a `grace` more, or all have answered.
+    /// Sends the claims. Waits until all peers respond, or until `grace` after `has_enough` becomes true.
     async fn ask_for_grants(
         &self,
         by_peer: Claims,
@@ -662,7 +655,7 @@ impl HeldTerms {
                 continue;
             };
             if known == term {
-                // This node's own grant is counted apart.
+                // This node's own grant is counted separately.
                 check!(
                     peer != self.core.view.load().me,
                     "this node counts among the other granters of term {term}"
@@ -675,7 +668,7 @@ impl HeldTerms {
         }
     }
 
-    /// Takes note of a term that a peer named.
+    /// Stores a term that a peer reported, if it is later than the known one.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
         // If storing the term fails, a peer will report it again.
         let _ = self.core.replica.terms().adopt(partition, term);

@@ -1,7 +1,8 @@
-//! Writes that changed nothing, or failed on what they found. They send no delta, so no replica would report a later term.
+//! Writes that changed nothing, or failed because of the data that they read. They send no delta, so no replica would report a
+//! later term.
 //!
-//! A strict one is answered only after W owners have what it found, and then have confirmed the term. For a sloppy one the
-//! confirmed term is enough; if the owners are away, it reads from W replicas instead.
+//! A strict write replies only after W owners have stored the versions that it read, and the term is then confirmed. A sloppy
+//! write needs only the confirmed term; if the owners are down, it reads from W replicas instead.
 
 use std::sync::Arc;
 
@@ -22,12 +23,12 @@ use crate::replication::read::{Asking, rows_of};
 use crate::replication::route::Router;
 use crate::replication::{Finished, Started, Task};
 
-/// A write that has started over this often pauses before each further time: what is in its way may last for a lease's length.
+/// After this many restarts a write backs off before each retry, since it may have to wait for a lease to expire.
 const REPEATS_AT_ONCE: u32 = 8;
-/// Each repeat is polled from within the one before it, and so takes room on the thread's stack.
+/// Bounds stack use, because each retry is polled from within the previous one.
 const MAX_REPEATS: u32 = 64;
 
-/// Whether an answer says something about rows, and its quorum is more than this node.
+/// Returns whether peers must confirm a result: it depends on stored data, and the quorum is strict or larger than one.
 fn needs_peers(need: Need, answer: &Answer) -> bool {
     let is_about_rows = matches!(
         answer,
@@ -54,10 +55,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Replies to a write that changed nothing. The state that it found may come from an
-    /// unacknowledged write that only this node has, so a strict write replies once W replicas have
-    /// that state. If they knew more, the command is evaluated again: a disk that was rolled back
-    /// looks sound until a peer is asked.
+    /// Replies to a write that changed nothing. It may have read an unacknowledged write, so a strict write replies only once W
+    /// replicas have that data. If they had newer data, the command is evaluated again: a rolled-back disk is detected only by
+    /// asking a peer.
     pub(super) async fn found(
         self: Arc<Self>,
         mut writing: Writing,
@@ -74,7 +74,7 @@ impl UnfencedWriter {
             if self.is_confirmed(region, term).await {
                 return self.answer_unchanged(&writing, answer);
             }
-            // Only once: two sloppy coordinators may go on deposing each other.
+            // Restart only once, since two sloppy coordinators could keep deposing each other.
             if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
                 return self.decide_again(writing, router).await;
             }
@@ -88,13 +88,14 @@ impl UnfencedWriter {
         {
             return Finished::not_done(error);
         }
-        // While owners change, enough of those that are to read it must have it as well.
+        // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
         for side in [0, 1] {
             if let Err(finished) = self.find_on(side, region, need, &writing.task).await {
                 return finished;
             }
         }
-        // In this order: a later coordinator then pulls what was found, before it reads under leases.
+        // Confirm the term last. Any later coordinator then pulls the versions that this write read, before it serves leased
+        // reads.
         if need.strict && !self.is_confirmed(region, term).await {
             return self.decide_again(writing, router).await;
         }
@@ -107,7 +108,7 @@ impl UnfencedWriter {
         self.answer_unchanged(&writing, answer)
     }
 
-    /// Whether enough owners know no later term, or have promised to grant none.
+    /// Returns whether enough owners know no later term, or have promised to grant none.
     async fn is_confirmed(&self, region: Region, term: Term) -> bool {
         self.leases.unconfirmed(&[(region, term)]).await.is_empty()
     }
@@ -118,7 +119,7 @@ impl UnfencedWriter {
         })
     }
 
-    /// Starts over with a write of which nothing is committed.
+    /// Restarts a write that has committed nothing.
     pub(super) fn decide_again(
         self: Arc<Self>,
         mut writing: Writing,
@@ -136,7 +137,7 @@ impl UnfencedWriter {
         })
     }
 
-    /// What this node knows of a command's keys: their dots, and digests of their other rows.
+    /// Returns the local dots and element digest of each of a command's keys.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
         let cells = rows_of(region, task).into_iter().map(|row| {
             self.core

@@ -1,11 +1,11 @@
 //! Why a write does not reach its quorum.
 //!
-//! The place decides the outcome, not the error: before the write is evaluated it is not done, and afterwards it is unknown.
+//! The outcome depends on when the error occurs: before evaluation the write is not done, and afterwards its outcome is unknown.
 
 use crate::model::Fault;
 use crate::replication::quorum::ZoneCount;
 
-/// The texts are for the client.
+/// The messages are shown to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message says it")]
 pub enum WriteError {

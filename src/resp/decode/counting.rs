@@ -1,7 +1,7 @@
-//! Large requests: counted as memory in flight while they come, and refused as soon as they do not fit.
+//! Charges large requests to the memory budget as they arrive, and rejects them as soon as they do not fit.
 //!
-//! What is counted is what has come, so a length that was only announced takes nothing from others. The rest of a refused
-//! request is skipped, and the connection goes on.
+//! Only received bytes are charged, so a declared length takes no memory from other clients. The rest of a rejected request is
+//! skipped, and the connection stays open.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::ProtocolError;
 use crate::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
 
-/// A request of which so much has come may take the last of the headroom: its share keeps such ones few.
+/// Once this much of a request has arrived, it may use the last free memory. The budget keeps such requests few.
 const FAR_BYTES: usize = 4 << 20;
 /// Bytes of a large argument that are read at once.
 const READ_BYTES: usize = 256 << 10;
 
-/// The memory of the request under way.
+/// Memory accounting for the request being received.
 #[derive(Debug, Default)]
 pub(super) struct Counting {
     pub budget: Arc<Budget>,
-    /// What its small arguments cost, and the share that covers all but the last of that.
+    /// The memory cost of the small arguments. `share` reserves it from the budget in batches.
     cost: usize,
     share: Option<Share>,
-    /// A large argument, as far as it has come.
+    /// A partly received large argument, with its budget reservation.
     large: Option<(Vec<u8>, Share)>,
-    /// Set once it was refused: the bytes that were taken of the argument under way.
+    /// Set once the request is rejected: the number of bytes consumed of the current argument.
     skipped: Option<usize>,
 }
 
@@ -33,12 +33,12 @@ impl Counting {
         self.skipped.is_some()
     }
 
-    /// Bytes of a large argument that were taken off the buffer.
+    /// Returns the number of bytes received of the current large argument.
     pub fn held(&self) -> usize {
         self.large.as_ref().map_or(0, |(bytes, _)| bytes.len())
     }
 
-    /// Counts a small argument that has come.
+    /// Accounts for a received small argument.
     #[inline]
     pub fn count(&mut self, length: usize) -> Result<(), ProtocolError> {
         self.cost = self.cost.saturating_add(length + CHANGED_ROW_BYTES);
@@ -54,8 +54,8 @@ impl Counting {
         }
     }
 
-    /// Refuses a request of which so many bytes have come, if the process has no memory for more: many that are each
-    /// too small to count add up.
+    /// Rejects a request with `bytes` received so far if the process is short of memory. Many requests that are too small for the
+    /// budget can still add up.
     pub fn check_partial(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         if HEADROOM.refuses_buffer(bytes) && (bytes < FAR_BYTES || HEADROOM.is_exhausted()) {
             return Err(self.refuse(self.held()));
@@ -63,7 +63,7 @@ impl Counting {
         Ok(())
     }
 
-    /// Takes what has come of a large argument; answers it once it is all there, with its line end.
+    /// Consumes the available bytes of a large argument. Returns the argument once it and its line end are complete.
     pub fn take(
         &mut self,
         buffer: &mut BytesMut,
@@ -92,7 +92,7 @@ impl Counting {
         Ok(Some(share.attach(bytes)))
     }
 
-    /// Skips what has come of an argument of a refused request; says whether that was all of it.
+    /// Discards the available bytes of an argument of a rejected request. Returns whether the argument is complete.
     pub fn skip(&mut self, buffer: &mut BytesMut, length: usize) -> bool {
         let skipped = self.skipped.get_or_insert(0);
         let come = buffer.len().min(length + 2 - *skipped);
@@ -107,7 +107,7 @@ impl Counting {
         is_all
     }
 
-    /// The request has come. What it costs counts for as long as its name is held.
+    /// Completes the request. Its budget reservation is attached to the command name, and is released when that is dropped.
     pub fn finish(&mut self, name: Option<&mut Bytes>) {
         (self.cost, self.skipped) = (0, None);
         if let Some((share, name)) = self.share.take().zip(name) {
@@ -121,8 +121,8 @@ impl Counting {
     }
 }
 
-/// The room for an argument of which `come` bytes are there: its length, a sixteenth of it, a sixteenth of that … Growing
-/// then never copies more than a sixteenth, and a length that is a lie gets little.
+/// Returns the capacity for an argument with `come` bytes received: the smallest sufficient value among `length`, `length / 16`,
+/// `length / 256` and so on. Growing copies at most a sixteenth, and a false length allocates little.
 fn room_for(come: usize, length: usize) -> usize {
     let steps = std::iter::successors(Some(length), |room| (*room > 0).then_some(room / 16));
     steps
@@ -138,7 +138,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// The lengths of the arguments of each request, or none for a refusal, with how many bytes had come by then.
+    /// Decodes `commands`. For each, returns its argument lengths (`None` if rejected) and the number of bytes received by then.
     fn decoded(
         commands: &[&[&[u8]]],
         limit: usize,
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_gets_room_in_few_steps_as_it_comes() {
+    fn argument_capacity_grows_by_factors_of_sixteen() {
         let room = [0, 1, 2, 17, 256, 257, 4_096].map(|come| room_for(come, 4_096));
         assert_eq!(room, [0, 1, 16, 256, 256, 4_096, 4_096]);
     }
 
     #[test]
-    fn a_request_that_does_not_fit_is_refused_early_and_the_next_is_read() {
+    fn a_request_over_the_memory_budget_is_rejected_early_and_the_next_is_decoded() {
         let (fits, half, many) = (
             vec![1; 3 * MIB],
             vec![2; 2 * MIB + 1],

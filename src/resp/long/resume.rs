@@ -1,4 +1,4 @@
-//! Finishing a long reply that breaks off, from a second reply to the same command.
+//! Resumes a streamed reply that failed midway, using a second reply to the same command.
 //!
 //! The data may have changed in between. So the second reply counts only if it has the same length and begins with exactly
 //! what was sent: the client then receives the second reply, and never a mixture.
@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Long, More, ReadProgress, Reply};
 
-/// A second reply that was not asked for yet, and what was sent of the first.
+/// A fallback reply that is requested only on failure, and a digest of the items already sent.
 pub(super) struct Resume {
     second: BoxFuture<'static, Option<Reply>>,
     pub sent: Prefix,
@@ -44,7 +44,7 @@ impl Resume {
         Box::new(Resume { second, sent })
     }
 
-    /// Brings the `left` elements that follow those that were sent, or else `error`.
+    /// Returns a fetcher that yields the remaining `left` elements from the fallback reply, or `error` if that fails.
     pub fn into_more(self, left: u64, error: Reply) -> More {
         let rest = self.rest(left).boxed().shared();
         Box::new(move || {
@@ -68,7 +68,7 @@ impl Resume {
     }
 }
 
-/// Between one and `most` items of one part.
+/// Reads between one and `most` items, fetching another batch if necessary.
 async fn next_items(long: &Long, most: u64) -> Option<Vec<Reply>> {
     let mut items = Vec::new();
     while items.is_empty() {

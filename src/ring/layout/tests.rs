@@ -28,13 +28,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_layout_is_read_back_as_it_was(weights in prop::collection::vec(0u32..9, 0..12)) {
+    fn layout_encoding_round_trips(weights in prop::collection::vec(0u32..9, 0..12)) {
         let layout = layout(&weights);
         prop_assert_eq!(Layout::decode(&layout.encode().into()), Ok(layout));
     }
 
     #[test]
-    fn damaged_bytes_are_refused_or_are_another_layout(at: prop::sample::Index, bit in 0u8..8) {
+    fn a_flipped_bit_is_rejected_or_changes_the_layout_hash(at: prop::sample::Index, bit in 0u8..8) {
         let layout = layout(&[1, 2, 0, 1, 3]);
         let mut bytes = layout.encode();
         let at = at.index(bytes.len());
@@ -51,7 +51,7 @@ proptest! {
     }
 
     #[test]
-    fn moves_lead_from_one_layout_to_the_next(
+    fn applying_the_moves_yields_the_owners_of_the_next_layout(
         before in prop::collection::vec(0u32..5, 1..8), after in prop::collection::vec(0u32..5, 1..8),
     ) {
         let old = layout(&before);
@@ -68,7 +68,7 @@ proptest! {
     }
 }
 
-/// A layout of these nodes in which database 5 has an N of its own.
+/// Plans the next layout with the replication factor of database 5 set to `own`.
 fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
     let mut replicas = previous.replicas().clone();
     replicas.set_own(Db(5), own);
@@ -81,7 +81,7 @@ fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
 }
 
 #[test]
-fn databases_without_an_n_of_their_own_leave_the_encoding_as_it_was() {
+fn only_per_database_replication_factors_use_the_extended_encoding() {
     let alike = layout(&[1, 1, 1, 1]);
     let own = with_own(&alike, Some(2));
     assert_eq!((alike.encode()[0], own.encode()[0]), (FORMAT, WITH_OWN));
@@ -104,7 +104,7 @@ fn databases_without_an_n_of_their_own_leave_the_encoding_as_it_was() {
 }
 
 #[test]
-fn while_n_changes_each_partition_goes_by_the_side_that_holds_there() {
+fn a_partition_keeps_the_old_replication_factor_until_it_switches_layouts() {
     let one = layout(&[1, 1, 1, 1, 1]);
     let two = with_own(&one, Some(1));
     assert_eq!(
@@ -151,7 +151,7 @@ fn while_n_changes_each_partition_goes_by_the_side_that_holds_there() {
 }
 
 #[test]
-fn an_order_alone_changes_who_owns_a_database_with_fewer_owners() {
+fn reordering_owners_moves_a_database_with_a_lower_replication_factor() {
     let one = with_own(&layout(&[1, 1, 1]), Some(1));
     let mut two = one.clone();
     two.owners[3].swap(0, 2);
@@ -168,7 +168,7 @@ fn an_order_alone_changes_who_owns_a_database_with_fewer_owners() {
 }
 
 #[test]
-fn layouts_of_one_version_are_told_apart_by_hash() {
+fn different_layouts_with_the_same_version_have_different_hashes() {
     let (one, other) = (layout(&[1, 1, 1]), layout(&[1, 1, 2]));
     assert_eq!(one.version(), other.version());
     assert_ne!(one.hash(), other.hash());
@@ -176,7 +176,7 @@ fn layouts_of_one_version_are_told_apart_by_hash() {
 }
 
 #[test]
-fn what_breaks_the_form_is_refused() {
+fn a_structurally_invalid_layout_is_rejected() {
     let invalid = Err(DecodeError::Invalid("layout"));
     assert_eq!(reread(|_| ()), Ok(layout(&[1, 2, 0, 1, 3])));
     assert_eq!(reread(|l| l.version = 0), invalid);
@@ -216,7 +216,7 @@ fn what_breaks_the_form_is_refused() {
 }
 
 #[test]
-fn a_second_encoding_of_the_same_layout_is_refused() {
+fn a_non_canonical_layout_encoding_is_rejected() {
     let mut bytes = layout(&[1, 1, 1]).encode();
     assert_eq!(bytes[..2], [FORMAT, 1]);
     bytes.splice(1..2, [0x81, 0x00]);
@@ -227,7 +227,7 @@ fn a_second_encoding_of_the_same_layout_is_refused() {
 }
 
 #[test]
-fn another_format_is_unknown() {
+fn an_unknown_layout_format_is_rejected() {
     let mut bytes = layout(&[1]).encode();
     bytes[0] = WITH_OWN + 1;
     assert_eq!(
@@ -237,7 +237,7 @@ fn another_format_is_unknown() {
 }
 
 #[test]
-fn check_finds_crowded_zones_and_uneven_load_that_the_form_allows() {
+fn check_detects_zone_and_load_imbalance_in_a_well_formed_layout() {
     let check = |change: &dyn Fn(&mut Vec<Vec<NodeId>>)| {
         let mut layout = layout(&[1, 1, 1, 1, 1, 1]);
         change(&mut layout.owners);
@@ -262,7 +262,7 @@ fn check_finds_crowded_zones_and_uneven_load_that_the_form_allows() {
     );
     assert!(check(&|owners| owners.iter_mut().for_each(|list| list.sort())).is_err());
     let coordinators = |owners: &mut Vec<Vec<NodeId>>| {
-        // The two owners of one zone may change places without harm to zones or data.
+        // Swapping two owners in the same zone changes the coordinator, but not the zone spread or the load.
         owners
             .iter_mut()
             .filter(|list| list[0].0 % 2 == list[2].0 % 2 && list[0] < list[2])

@@ -1,4 +1,4 @@
-//! The planner against its promises, against trying everything, and against its own past.
+//! Tests of the planner's guarantees, including comparisons with brute force and with previous layouts.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn member(id: u64, weight: u32, zone: &str) -> LayoutMember {
     }
 }
 
-/// Nodes 1 to `count` of one weight, dealt over so many zones.
+/// Returns nodes 1 to `count` with equal weights, spread round-robin over `zones` zones.
 fn even(count: u64, zones: usize) -> Vec<LayoutMember> {
     (1..=count)
         .map(|id| member(id, 1, ZONES[id as usize % zones]))
@@ -31,7 +31,7 @@ fn cut(count: u16) -> Partitions {
 }
 
 prop_compose! {
-    /// Up to 40 members, seldom so many, of weights 0 to 10 in up to 6 zones; ids have nothing to do with either.
+    /// Generates up to 40 members, usually few, with random ids, weights of 0 to 10 and up to 6 zones.
     fn some_members()(
         nodes in prop_oneof![3 => 1usize..9, 1 => 9usize..41].prop_flat_map(|most| {
             prop::collection::btree_map(0u64..1000, (0u32..11, 0usize..6), 1..=most)
@@ -42,7 +42,7 @@ prop_compose! {
     }
 }
 
-/// N of all databases, and of one.
+/// Returns the default replication factor `all`, overridden with `own` for database 5.
 fn with_own(all: u8, own: u8) -> Replicas {
     let mut replicas = Replicas::from(all);
     replicas.set_own(Db(5), Some(own));
@@ -57,7 +57,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn every_layout_on_a_way_keeps_the_promises_and_moves_what_it_must(
+    fn successive_layouts_are_valid_and_respect_the_lower_bound_on_moves(
         (first, then, last) in (some_members(), some_members(), some_members()),
         partitions in some_cut(), replicas in (1u8..6, 1u8..6),
     ) {
@@ -79,7 +79,7 @@ proptest! {
     }
 
     #[test]
-    fn planning_the_same_again_changes_nothing_but_the_version(members in some_members(), replicas in 1u8..6) {
+    fn replanning_with_the_same_members_keeps_all_owners(members in some_members(), replicas in 1u8..6) {
         let one = plan(&members, cut(32), replicas, None);
         let two = plan(&members, cut(32), replicas, Some(&one));
         prop_assert_eq!(&one.owners, &two.owners);
@@ -87,7 +87,7 @@ proptest! {
     }
 
     #[test]
-    fn databases_own_the_beginnings_of_one_list(members in some_members(), all in 1u8..6, own in (1u8..8, 1u8..8)) {
+    fn each_database_uses_a_prefix_of_the_partitions_owner_list(members in some_members(), all in 1u8..6, own in (1u8..8, 1u8..8)) {
         let one = plan(&members, cut(32), with_own(all, own.0), None);
         let two = plan(&members, cut(32), with_own(all, own.1), Some(&one));
         let there = members.iter().filter(|member| member.weight > 0).count();
@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn no_assignment_of_a_tiny_cluster_moves_less(
+    fn moves_in_a_tiny_cluster_equal_the_brute_force_minimum(
         before in prop::collection::vec((0u32..4, 0usize..3), 1..5),
         after in prop::collection::vec((0u32..4, 0usize..3), 1..5),
         replicas in 1u8..4,
@@ -117,7 +117,7 @@ proptest! {
     }
 }
 
-/// The fewest moves from `previous` to any layout of `next`'s members that passes for one: all of them are tried.
+/// Finds by brute force the fewest moves from `previous` to any valid layout of the members of `next`.
 fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
     let ideal = next.ideal();
     let nodes: Vec<&super::super::ideal::Node> = ideal.nodes().collect();
@@ -175,7 +175,7 @@ fn least_moves_naively(previous: &Layout, next: &Layout) -> Option<u64> {
 }
 
 #[test]
-fn another_n_for_one_database_moves_nothing_of_the_others() {
+fn changing_one_databases_replication_factor_moves_no_other_database() {
     for (count, zones, own) in (3..10)
         .flat_map(|count| [1, 3].map(|zones| (count, zones)))
         .flat_map(|(count, zones)| [1, 2, 4, 5].map(|own| (count, zones, own)))
@@ -211,10 +211,9 @@ fn a_cluster_grows_from_one_to_eight_and_shrinks_to_three_with_the_least_moves()
     }
 }
 
-/// The bound counts places only; here and there one more has to move so that no node owns a partition twice, or for
-/// zones.
+/// The lower bound uses replica counts only. Distinct owners and zone constraints sometimes require an extra move.
 #[test]
-fn many_small_changes_together_move_within_two_in_a_hundred_of_a_bound_no_planner_can_beat() {
+fn total_moves_for_small_changes_are_within_two_percent_of_the_lower_bound() {
     let mut rng = Rng::new(1);
     let (mut moved, mut least) = (0, 0);
     for _ in 0..400 {
@@ -238,7 +237,7 @@ fn many_small_changes_together_move_within_two_in_a_hundred_of_a_bound_no_planne
 }
 
 #[test]
-fn while_nodes_are_fewer_than_replicas_all_are_owners_and_lists_grow_as_they_come() {
+fn with_fewer_nodes_than_replicas_every_node_owns_every_partition() {
     let mut last = plan(&even(1, 1), cut(16), 5, None);
     for count in 2..=5 {
         let next = plan(&even(count, 3), cut(16), 5, Some(&last));
@@ -257,7 +256,7 @@ fn while_nodes_are_fewer_than_replicas_all_are_owners_and_lists_grow_as_they_com
 }
 
 #[test]
-fn a_replaced_node_gives_its_places_to_the_new_one_and_nothing_else_moves() {
+fn replacing_a_node_moves_only_its_partitions_to_the_new_node() {
     let one = plan(&even(7, 3), cut(256), 3, None);
     let mut members = even(7, 3);
     members[2].id = NodeId(70);
@@ -309,7 +308,7 @@ fn where_weight_and_zones_disagree_zones_win() {
 }
 
 #[test]
-fn the_loss_of_a_zone_takes_as_few_owners_as_it_can() {
+fn a_majority_of_five_owners_survives_the_loss_of_one_of_three_zones() {
     let layout = plan(&even(9, 3), cut(64), 5, None);
     for partition in layout.partitions().iter() {
         for zone in &ZONES[..3] {
@@ -324,7 +323,7 @@ fn the_loss_of_a_zone_takes_as_few_owners_as_it_can() {
 }
 
 #[test]
-fn members_without_weight_own_nothing_and_a_ring_of_them_is_empty() {
+fn members_of_weight_zero_own_no_partitions() {
     let layout = plan(
         &[member(1, 0, "a"), member(2, 3, "a"), member(3, 0, "b")],
         cut(16),
@@ -348,7 +347,7 @@ fn members_without_weight_own_nothing_and_a_ring_of_them_is_empty() {
 }
 
 #[test]
-fn an_owner_that_fails_is_followed_by_each_co_owner_in_half_of_what_they_share() {
+fn a_failed_coordinators_partitions_are_spread_evenly_over_its_co_owners() {
     let layout = plan(&even(12, 1), cut(256), 3, None);
     for failed in layout.members() {
         let lists = layout
@@ -376,7 +375,7 @@ fn an_owner_that_fails_is_followed_by_each_co_owner_in_half_of_what_they_share()
 }
 
 #[test]
-fn whom_a_node_shares_with_is_spread_in_a_new_cluster_and_in_one_that_grew_node_by_node() {
+fn each_node_shares_partitions_with_many_peers_in_new_and_grown_clusters() {
     let new = plan(&even(20, 1), cut(256), 3, None);
     let grown = (1..=20).fold(None, |last, count| {
         Some(plan(&even(count, 1), cut(256), 3, last.as_ref()))
@@ -402,12 +401,12 @@ fn whom_a_node_shares_with_is_spread_in_a_new_cluster_and_in_one_that_grew_node_
 }
 
 #[test]
-fn a_partition_can_be_parted_evenly_among_any_number_of_owners() {
+fn the_load_denominator_is_divisible_by_every_owner_count() {
     assert!((1..=u128::from(MAX_REPLICAS)).all(|owners| WHOLE.is_multiple_of(owners)));
 }
 
-/// The paper's figure 8 for strategy 3 with 30 nodes and N = 3: mean load by the busiest node's load. It has 0.86 to
-/// 0.99.
+/// Efficiency is mean load divided by maximum load. Figure 8 of the Dynamo paper reports 0.86 to 0.99 for strategy 3 with 30
+/// nodes and N = 3.
 #[test]
 fn thirty_nodes_are_loaded_as_evenly_as_the_paper_reports() {
     for (count, least) in [(64, 0.91), (256, 0.98), (1024, 0.99)] {
@@ -437,7 +436,7 @@ fn keys_fall_evenly_on_thirty_nodes() {
 }
 
 #[test]
-fn a_layout_with_another_number_of_partitions_is_followed_in_version_only() {
+fn planning_ignores_previous_owners_if_the_partition_count_differs() {
     let one = plan(&even(5, 1), cut(16), 3, None);
     let two = plan(&even(5, 1), cut(32), 3, Some(&one));
     assert_eq!((two.version(), two.parent()), (2, one.hash()));

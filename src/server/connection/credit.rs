@@ -1,4 +1,5 @@
-//! Commands that may add data wait for [credit](crate::replication::write_credit), and are refused while no room can be made.
+//! Commands that may add data wait for [write credit](crate::replication::write_credit), and are refused while eviction cannot
+//! free space.
 
 use crate::commands::core::errors::DATA_FULL;
 use crate::commands::core::spec::{Flags, Handler};
@@ -7,7 +8,7 @@ use crate::node::Node;
 use crate::resp::Arguments;
 use crate::server::observe::stats::Stats;
 
-/// Pays for a command if it can start at once.
+/// Spends the write credit that a command needs, without waiting. Returns whether the command may start.
 #[inline]
 pub(super) fn try_pay(
     session: &Session,
@@ -21,7 +22,7 @@ pub(super) fn try_pay(
         || !credit.is_full() && credit.try_spend(args)
 }
 
-/// Waits until a command is paid for. A script is not refused here, but at its first command that adds data.
+/// Waits for the write credit that a command needs. A script is not refused here, but at its first command that adds data.
 pub(super) async fn pay(
     session: &Session,
     stats: &Stats,
@@ -42,7 +43,7 @@ pub(super) async fn pay(
     Ok(())
 }
 
-/// The command, or the one behind its prefix, if it may add data.
+/// Returns the command if it may add data. A prefix such as `DYNAMO.WITH` is skipped.
 fn adding(
     session: &Session,
     spec: Option<&'static Spec>,

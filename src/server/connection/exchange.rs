@@ -1,14 +1,14 @@
-//! What goes over a connection's socket. Replies leave when their batch is done; what the client does not take at once is kept,
-//! and sent while more of its requests are read: many clients send a whole pipeline before they read the first reply.
+//! A connection's socket I/O. Replies are written at the end of their batch. Unsent bytes are buffered and written while further
+//! requests are read, because many clients send a whole pipeline before they read the first reply.
 //!
-//! Requests keep running while their unread replies fit into [`MOST_UNREAD`], or into
-//! `client-output-buffer-limit` if that is set. Later requests are still read, but wait. So client
-//! and node never deadlock, however large the replies, and beyond that limit the node buffers only
-//! requests. Under `maxmemory` all connections share a bound as well: from half of it on, requests wait behind any unread
-//! reply, and beyond all of it a connection is closed whose waiting requests exceed a megabyte.
+//! Requests keep running while their unread replies fit into [`MOST_UNREAD`], or into `client-output-buffer-limit` if that is
+//! set. Later requests are still read, but wait, so client and node never deadlock. Under `maxmemory` all connections also share
+//! a buffer budget. When half of it is used, requests wait until earlier replies are read; when all is used, a connection with
+//! over a megabyte of pending requests is closed.
 //!
-//! Small buffers are not counted, and add up over thousands of connections. So when it is idle, in a crowd, and while the
-//! [headroom](HEADROOM) is tight, a connection keeps none between its batches. When that is exhausted a client that takes no replies is closed.
+//! Small buffers are not counted, but add up over thousands of connections. So a connection frees them between batches when it is
+//! idle, when there are very many clients, or when [free memory](HEADROOM) is low. When memory is exhausted, a client that reads
+//! no replies is disconnected.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -36,46 +36,45 @@ use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;
 use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 
-/// Bytes that a read makes room for.
+/// The buffer capacity reserved for a socket read.
 const READ_BYTES: usize = 16 * 1024;
-/// Bytes that a read makes room for while buffers are to be small.
+/// The buffer capacity reserved for a socket read under memory pressure.
 const FRUGAL_READ_BYTES: usize = 2 * 1024;
-/// Bytes that a read makes room for when a crowd is short of memory: all of it may wait for a turn with such a buffer.
+/// The read capacity when memory is low and there are very many clients, all of which may be queued with such a buffer.
 const LEAST_READ_BYTES: usize = 256;
-/// Bytes of replies that a client may leave unread while its requests are run on, if no limit is set.
+/// Without a configured limit, a client's requests pause when it has this many bytes of unread replies.
 const MOST_UNREAD: usize = 16 << 20;
-/// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
+/// As in Redis, this much output is exempt from the limit, so that a limit that was set too low can be corrected.
 const UNLIMITED_BYTES: usize = 16 * 1024;
-/// A connection that buffers less is not counted.
+/// A connection that buffers less than this does not count against the shared buffer budget.
 const COUNTED_BYTES: usize = 64 * 1024;
-/// How often a client is looked at that reads too slowly.
+/// How often the limits of a client that reads slowly are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The I/O state of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// Replies that the client has not taken yet.
+    /// Reply bytes that the socket has not accepted yet.
     unsent: BytesMut,
     unread: Unread,
-    /// What it buffers, as a part of all connections'.
+    /// This connection's reservation in the buffer budget of all clients.
     counted: Option<Share>,
-    /// Requests or invalidations have come, and nobody has looked at them.
+    /// Whether requests or invalidations have arrived that are not processed yet.
     has_read: bool,
-    /// The client sends nothing more. It may still read.
+    /// Whether the client has closed its sending side. It may still read.
     at_end: bool,
-    /// The client has sent something.
+    /// Whether the client has sent any bytes.
     has_spoken: bool,
 }
 
 impl Exchange {
-    /// Bytes that the client has not taken.
     pub(super) fn unsent(&self) -> usize {
         self.unsent.len()
     }
 }
 
 impl Connection {
-    /// Waits for requests or invalidations, and sends meanwhile what is unsent.
+    /// Waits for requests or invalidations, and writes pending output meanwhile.
     pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !std::mem::take(&mut self.exchange.has_read) {
             if self.exchange.at_end {
@@ -93,7 +92,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads some of what the client sends, or sends some of what it has not taken, whichever can be done first.
+    /// Reads input or writes pending output, whichever is possible first.
     async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
         let limit = self.server.settings.config().client_query_buffer_limit;
         if self.requests.pending_bytes() as u64 > limit {
@@ -163,7 +162,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads what has come. An idle connection, or one of a crowd, has no buffers while it waits.
+    /// Polls for input. An idle connection, or any under memory pressure, frees its buffers while it waits.
     #[inline]
     fn poll_input(
         &mut self,
@@ -193,7 +192,7 @@ impl Connection {
         };
         let input = self.requests.buffer();
         if input.capacity() - input.len() < capacity {
-            // What waits may have to be moved for that: it is not moved again before as much has come.
+            // Growing may copy the buffered input, so at least double the capacity to amortize the cost.
             input.reserve(capacity.max(input.len()));
         }
     }
@@ -212,7 +211,7 @@ impl Connection {
         }
     }
 
-    /// The client has taken no replies for a while. That ends it if no memory was free before, nor is now.
+    /// Handles a client that has stopped reading: disconnects it if memory was exhausted both before and after the wait.
     fn check_stalled(&mut self, was_exhausted: bool) -> Result<(), End> {
         if was_exhausted && HEADROOM.is_exhausted() {
             return Err(self.close_for_memory());
@@ -228,7 +227,7 @@ impl Connection {
         End::Gone
     }
 
-    /// Ends the connection if its buffers have grown beyond what all together may take.
+    /// Counts this connection's buffers against the budget of all clients, and closes it if they grow beyond that.
     fn count_buffers(&mut self) -> Result<(), End> {
         let (all, bytes) = (
             self.server.clients.buffers(),
@@ -240,13 +239,13 @@ impl Connection {
             .take()
             .map_or(0, |share| share.bytes());
         if bytes < COUNTED_BYTES {
-            // A buffer that was large once would stay so.
+            // Reallocate, since a buffer that has grown never shrinks by itself.
             if before > 0 {
                 *self.requests.buffer() = BytesMut::from(self.requests.undecoded());
             }
             return Ok(());
         }
-        // Its replies stop by themselves, so only requests that go on coming are a reason.
+        // Backpressure already bounds the replies, so only a growing backlog of requests closes the connection.
         if bytes > before
             && self.requests.undecoded().len() > 4 * FLUSH_BYTES + READ_BYTES
             && !all.has_capacity(bytes)
@@ -277,7 +276,7 @@ impl Connection {
         self.check_limit()
     }
 
-    /// Waits for what the replies depend on, then sends them.
+    /// Waits for the batch's pending commands and its commit, then sends the replies.
     pub(super) async fn finish_batch(
         &mut self,
         node: &Node,
@@ -290,7 +289,8 @@ impl Connection {
         if let Some((ticket, at)) = self.replies.take_commit()
             && let Err(error) = self.server.committed(node, ticket).await
         {
-            // None of these may be called done. Which they were the client cannot tell from here on: it has to ask.
+            // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
+            // after that, so the connection closes.
             self.replies.truncate(at);
             encode(
                 &Finished::unknown(error).reply,
@@ -299,7 +299,7 @@ impl Connection {
             );
             ended = Err(End::AfterReply);
         }
-        // Invalidations follow the replies: in the same write, or on another connection once the socket has taken these.
+        // Invalidations must follow the replies: in the same write, or with `REDIRECT` after the replies are written.
         if self.redirects() == Some(false) {
             self.release_invalidations();
         }
@@ -315,7 +315,7 @@ impl Connection {
         ended
     }
 
-    /// Sends the replies, as far as the client takes them. While it leaves too many unread, its requests are read and wait.
+    /// Writes as much output as the socket accepts. While too much is unread, new requests are buffered but not run.
     pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.server.stats.here().writes.add(1);
         let size = self.replies.encoded_bytes();
@@ -341,7 +341,7 @@ impl Connection {
         }
         self.note_output(size);
         self.count_buffers()?;
-        // Thousands more could stall in the second that a single client is given.
+        // Close at once: during the usual grace period of one second, thousands more clients could stall.
         if self.exchange.unsent() > 0 && self.server.clients.is_crowded() && HEADROOM.is_exhausted()
         {
             return Err(self.close_for_memory());
@@ -352,7 +352,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends everything; requests that come meanwhile wait.
+    /// Writes all pending output, and buffers the requests that arrive meanwhile.
     pub(super) async fn send_all(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
@@ -360,7 +360,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads and sends a part at a time.
+    /// Streams a long reply, fetching and writing one part at a time.
     async fn write_long(
         &mut self,
         stream: &mut Stream,
@@ -427,7 +427,7 @@ impl Connection {
         }
     }
 
-    /// Ends the connection once the client has what it was answered. What it still sends is not run.
+    /// Closes the connection after all replies are written. Further input is discarded.
     pub(super) async fn close_after_replies(
         &mut self,
         node: &Node,
@@ -457,7 +457,7 @@ fn kept_bytes() -> usize {
     }
 }
 
-/// Sends what the kernel takes at once.
+/// Writes without blocking, and returns the number of bytes written.
 fn send_now(stream: &mut Stream, bytes: &[u8]) -> Result<usize, End> {
     match stream.try_write(bytes) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),

@@ -1,4 +1,4 @@
-//! Waiting for requests, and telling the client in between that it is to go on elsewhere, if it asked for such notices.
+//! Sends maintenance notifications, which ask a client to move to another node, while the connection waits for requests.
 
 use super::{Connection, End};
 use crate::commands::core::session::{ClientMode, Notices};
@@ -6,7 +6,7 @@ use crate::resp::encode;
 use crate::tls::Stream;
 
 impl Connection {
-    /// Whether the client asked for notices, and has not been sent away by one.
+    /// Returns whether the client has enabled maintenance notifications and has not received `MOVING` yet.
     pub(super) fn may_be_moved(&self) -> bool {
         self.session.notices != Notices::Off && !self.was_moved
     }

@@ -1,5 +1,5 @@
-//! Writing what a connection did not ask for: messages of its subscriptions and what it monitors, while it waits for requests and after each
-//! batch of replies. A connection without subscriptions never comes here.
+//! Writes Pub/Sub messages and `MONITOR` lines, while a connection waits for requests and after each batch of replies. Only
+//! subscribers and monitors use this code.
 
 use super::{Connection, End, FLUSH_BYTES};
 use crate::commands::core::handling::Mark;
@@ -9,7 +9,7 @@ use crate::server::pubsub::Inbox;
 use crate::tls::Stream;
 
 impl Connection {
-    /// Shows monitors a request that will be run.
+    /// Reports a request to `MONITOR` clients, unless it will be rejected.
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
         // Redis shows a command after it has run, and by then RESET has ended the monitoring.
         let leaves = |spec: &Spec| self.session.monitors && spec.has(Mark::Resets);
@@ -46,7 +46,7 @@ impl Connection {
         }
     }
 
-    /// Writes all that its inbox has.
+    /// Writes all messages that are queued for the client.
     pub(super) async fn write_pushes(
         &mut self,
         stream: &mut Stream,
@@ -61,7 +61,7 @@ impl Connection {
                 .iter()
                 .for_each(|message| encode(message, self.session.protocol, self.replies.buffer()));
             self.write(stream).await?;
-            // Until then they count for the limit of those who listen.
+            // Messages count against the Pub/Sub output limit until they are written.
             self.send_all(stream).await?;
             inbox.written();
         }

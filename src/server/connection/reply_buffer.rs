@@ -1,5 +1,5 @@
-//! Replies with large values or very many items. Such a value is not copied into the output buffer: it leaves a part at a
-//! time, as the client takes it.
+//! The reply buffer of a connection. Large values and long collections are not copied into it, but streamed in parts as the
+//! client reads.
 
 use bytes::BytesMut;
 
@@ -101,7 +101,7 @@ impl ReplyBuffer {
         }
     }
 
-    /// Writes named replies, some of which are streamed.
+    /// Writes name-value pairs, some of whose values are streamed.
     fn push_named(
         &mut self,
         pairs: Vec<(Reply, Reply)>,
@@ -124,7 +124,7 @@ impl ReplyBuffer {
     }
 }
 
-/// Whether a copy of these items does not fit, and they can leave in parts. They may share their bytes with the row cache.
+/// Returns whether to stream these items because a copy would not fit in memory. They may share their bytes with the row cache.
 fn lacks_memory(items: &[Reply]) -> bool {
     HEADROOM.is_limited()
         && HEADROOM
@@ -133,7 +133,7 @@ fn lacks_memory(items: &[Reply]) -> bool {
         && !items.iter().any(Reply::is_error)
 }
 
-/// Whether a large value is among the items. Very many items make this thread step aside first.
+/// Returns whether any item is a large value. With very many items, the runtime is first notified that this thread will be busy.
 fn has_large(current: &CurrentNode, items: &[Reply]) -> bool {
     if items.len() >= MANY_ARGUMENTS {
         current.get().coordinator.env.step_aside();

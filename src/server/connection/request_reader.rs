@@ -1,8 +1,8 @@
-//! Looking ahead in a pipeline. The rows of its next commands are prefetched together, and a write learns whether the next
-//! command on its key is there already: then the two are replicated in one batch, instead of one round trip each.
+//! Decodes requests and reads ahead in a pipeline. The rows of upcoming commands are prefetched together. A write that is
+//! followed by another command on its key is marked, so that both are replicated in one round trip.
 //!
-//! Commands are not sorted by region here, as replicas sort their changes: other clients would see a later write before an
-//! earlier one. Each takes its region's lock itself, which is at most 2 % of a pipelined `SET`.
+//! Commands are not reordered by region (the unit of locking), because other clients would see a later write before an earlier
+//! one. Each command takes its own lock, which costs at most 2 % of a pipelined `SET`.
 
 use std::collections::VecDeque;
 
@@ -17,14 +17,14 @@ use crate::resp::{Arguments, Decoder, Limits, ProtocolError};
 use crate::ring::Token;
 use crate::server::Server;
 
-/// Most requests that are taken off the buffer ahead of their turn.
+/// The maximum number of requests that are decoded ahead.
 const AHEAD: usize = 64;
 
 /// A request whose command was looked up.
 pub(super) struct Decoded {
     pub called: Called,
     pub args: Arguments,
-    /// See [`Task::is_followed`](crate::replication::Task::is_followed).
+    /// Whether a later pipelined command uses the same key: see [`Task::is_followed`](crate::replication::Task::is_followed).
     pub is_followed: bool,
 }
 
@@ -38,7 +38,7 @@ impl Decoded {
         }
     }
 
-    /// Its command, if that only reads or writes keys. Any other may change how the next request is to be read.
+    /// Returns the command if it only reads or writes keys. Any other command may change how the next request is decoded.
     fn plain(&self) -> Option<&'static Spec> {
         let spec = self.called.as_ref().ok().copied();
         spec.filter(|it| matches!(it.run, Handler::Read(_) | Handler::Write(_)))
@@ -53,7 +53,7 @@ impl Decoded {
 pub(super) struct RequestReader {
     decoder: Decoder,
     input: BytesMut,
-    /// Requests that were taken off the input ahead of their turn.
+    /// Requests that are decoded but not started.
     ahead: VecDeque<Decoded>,
 }
 
@@ -105,7 +105,7 @@ impl RequestReader {
         self.ahead.shrink_to_fit();
     }
 
-    /// The next request, if all of it has come.
+    /// Returns the next request, if it is complete.
     #[inline]
     pub(super) fn next_request(
         &mut self,
@@ -135,7 +135,7 @@ impl RequestReader {
             let next = Decoded::new(server, args);
             self.ahead.push_back(next);
         }
-        // From the last one backwards, each key once.
+        // Scan backwards to collect the distinct keys, and to find the requests whose key is used again later.
         let mut keys = SmallVec::<[(Token, &[u8]); AHEAD]>::new();
         let (mut followed, mut writes) = (SmallVec::<[usize; AHEAD]>::new(), false);
         for (at, request) in self.ahead.iter().enumerate().rev() {

@@ -1,16 +1,14 @@
-//! The slot refresh: after slots have changed hands, each connection in cluster mode gets one `MOVED` on one plain command,
-//! and its client asks for the slots anew. Many clients never ask by themselves: they dial a node that has died, or pay a
-//! forwarded hop, for as long as they live.
+//! After slots move, each cluster-mode connection gets one `MOVED` reply to a simple command, which makes its client reload the
+//! slot map. Many clients never reload it otherwise: they keep dialling a dead node, or paying for a forwarding hop.
 //!
-//! It names another node that takes the key as well, so nothing is lost by following it. Not in a pipeline, nor in a
-//! transaction, nor while keys are watched: there an error costs more than it brings.
+//! The `MOVED` names another node that also accepts the key, so following it is harmless. It is not sent in a pipeline, in a
+//! transaction or while keys are watched, where an error would be too costly.
 //!
-//! While a node is gone, one is not always enough: a client may ask just that node for the slots,
-//! and leave it at that (redis-rs). A client that has not asked here is told again, ever more
-//! rarely.
+//! While a node is down, one `MOVED` may not suffice: redis-rs may request the slot map from that very node and give up. So the
+//! `MOVED` is repeated with exponential backoff until the client requests the map here.
 //!
-//! A client that asked for notices gets one of those first, and a `MOVED` only if it does not ask for the slots then: go-redis
-//! asks for notices, and heeds none of them unless it was configured to.
+//! A client with maintenance notifications gets a notification first, and a `MOVED` only if it then does not reload the slot map:
+//! go-redis enables notifications, but ignores them unless configured otherwise.
 
 use std::time::{Duration, Instant};
 
@@ -25,27 +23,27 @@ use crate::node::Node;
 use crate::resp::{Reply, encode};
 use crate::ring::Slot;
 
-/// How long after a slot refresh the next one follows that tells of the same slots; then twice as long each time.
+/// The delay before a `MOVED` for the same slot map is repeated. It doubles each time.
 const AGAIN: Duration = Duration::from_millis(100);
-/// How often a connection is told of the same slots: for almost a minute.
+/// The maximum number of `MOVED` replies per connection and slot map. They span almost a minute.
 const ENOUGH: u32 = 10;
 /// How long the slot map must be stable before a client that was just redirected is redirected
 /// again.
 const CALM: Duration = Duration::from_millis(100);
-/// How long a client has to heed a notice, in milliseconds: by then what waited for a dead node has gone elsewhere.
+/// How long a client has to act on a maintenance notification. By then, its commands for a dead node have been rerouted.
 const HEEDED_MS: u64 = 500;
 
-/// What a connection was last told of.
+/// Paces the `MOVED` replies that make a client reload the slot map.
 #[derive(Debug, Default)]
 pub(super) struct SlotRefresh {
-    /// Which slots, how often, and when last.
+    /// The hash of the slot map last announced, the number of `MOVED` replies for it, and the time of the last.
     sent: Option<(u64, u32, Instant)>,
-    /// The slots that its last request met, and since when.
+    /// The hash of the slot map at the last request, and when the connection first saw it.
     met: Option<(u64, Instant)>,
 }
 
 impl SlotRefresh {
-    /// Whether it is time to tell of these slots.
+    /// Returns whether a `MOVED` is due for the slot map with this hash.
     fn is_due(&mut self, hash: u64, now: Instant) -> bool {
         let since = self
             .met
@@ -75,7 +73,7 @@ impl SlotRefresh {
 }
 
 impl Connection {
-    /// The `MOVED` that this request is answered with, if its client is to ask for the slots.
+    /// Returns a `MOVED` reply for this request if the client should reload the slot map.
     pub(super) fn refresh_slots(
         &mut self,
         node: &Node,
@@ -126,14 +124,14 @@ impl Connection {
         Some(Reply::error(format!("MOVED {} {addr}", slot.number())))
     }
 
-    /// Whether it was sent a notice a while ago, and has not asked for the slots.
+    /// Returns whether the client has failed to reload the slot map in time after a notification.
     fn ignores_notices(&self) -> bool {
         self.session
             .slots_noticed_ms
             .is_some_and(|at| self.server.now_ms() >= at.saturating_add(HEEDED_MS))
     }
 
-    /// Whether nothing came with this request and nothing waits before it.
+    /// Returns whether the request is outside any pipeline, `WATCH` or subscription.
     fn stands_alone(&self) -> bool {
         let none_waits =
             self.waiting.is_empty() && !self.replies.awaits_commit() && self.exchange.unsent() == 0;
@@ -146,7 +144,7 @@ impl Connection {
 mod tests {
     use super::*;
 
-    /// When a connection is told that has a command each millisecond, until it is told enough.
+    /// Returns the times, in milliseconds, at which a client that sends one command per millisecond is redirected.
     fn sent(hash: impl Fn(u64) -> u64) -> Vec<u64> {
         let began = Instant::now();
         let mut slot_refresh = SlotRefresh::default();
@@ -164,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_of_the_same_slots_ten_times_within_a_minute() {
+    fn moved_is_sent_ten_times_with_backoff_for_one_slot_map() {
         assert_eq!(
             sent(|_| 7),
             [
@@ -174,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_that_change_hands_all_the_time_are_told_of_now_and_then_and_when_they_stay() {
+    fn moved_is_sent_once_a_second_until_the_slot_map_is_stable() {
         let changing = |n: u64| (n / 50).min(50);
         assert_eq!(sent(changing)[..5], [0, 1_000, 2_000, 2_600, 2_700]);
     }

@@ -1,12 +1,11 @@
-//! A connection between MULTI and EXEC: what it sends is queued, then run.
+//! Transactions: queues commands after `MULTI`, and runs them at `EXEC`.
 //!
-//! Where the cluster takes steps, or all keys lie in one region, what reads and writes them runs as one
-//! command; what concerns no key (PING, SELECT, PUBLISH, WAIT) is done here
-//! once that is done, so that a subscriber that is told of the change finds it. Otherwise
-//! everything runs in order, as a pipeline does.
+//! If the cluster supports atomic steps, or all keys are in one region, the commands on keys run as one atomic command. Commands
+//! without keys (`PING`, `SELECT`, `PUBLISH`, `WAIT`) run afterwards on this node, so that a notified subscriber sees the change.
+//! Otherwise all commands run in order, like a pipeline.
 //!
-//! Commands that share no key then wait for other nodes concurrently, because many clients wrap every pipeline in
-//! MULTI.
+//! In the pipeline fallback, commands with disjoint keys wait for other nodes concurrently, because many clients wrap every
+//! pipeline in `MULTI`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ use crate::server::dispatch::{TouchedKeys, touched};
 use crate::server::tracking::lists_reads;
 use crate::storage::Ticket;
 
-/// Most commands of one transaction that wait for others at once.
+/// The maximum number of a transaction's commands that wait for other nodes concurrently.
 const SIDE_BY_SIDE: usize = 1000;
 
 /// Bytes that a queued command takes beside its arguments.
@@ -51,9 +50,9 @@ pub(super) struct Queued {
     args: Arguments,
     /// The database that it will run in.
     db: Db,
-    /// For a script: the command that runs it in the transaction's draft, or the error if it is refused or unknown.
+    /// For a script: the internal command that runs it within the transaction, or the error if it is refused or unknown.
     held: Option<Result<Arguments, Reply>>,
-    /// The user has lost the right to it since it was queued: it is refused in its turn, and the others run.
+    /// Whether the user lost permission for the command after it was queued. Only this command then fails.
     denied: bool,
 }
 
@@ -65,20 +64,21 @@ impl Queued {
         }
     }
 
-    /// Whether it runs over rows. `DEBUG` needs the connection's permission first.
+    /// Returns whether the command reads or writes stored data. `DEBUG` is excluded, because it needs a check of the connection
+    /// first.
     fn is_data(&self) -> bool {
         let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
         !self.denied
             && (matches!(self.held, Some(Ok(_))) || uses_rows && !self.spec.has(Mark::Debugs))
     }
 
-    /// Whether its arguments name keys, and all that a plain command uses.
+    /// Returns whether the command has key arguments and reads no undeclared keys.
     fn names_its_keys(&self) -> bool {
         let call = self.call();
         !call.reads_undeclared_keys() && call.keys().next().is_some()
     }
 
-    /// Whether one draft is certain to do all of it.
+    /// Returns whether this is an ordinary data command, which never needs the non-atomic fallback.
     fn is_plain_data(&self) -> bool {
         self.is_data() && self.held.is_none() && self.spec.in_draft.is_none()
     }
@@ -129,7 +129,7 @@ impl Queued {
 }
 
 impl Connection {
-    /// Takes a request between MULTI and EXEC.
+    /// Handles a request between `MULTI` and `EXEC`.
     pub(super) async fn serve_in_transaction(
         &mut self,
         node: &Arc<Node>,
@@ -195,7 +195,7 @@ impl Connection {
         }
     }
 
-    /// Refuses a command; where that is EXEC itself there is nothing left to wait for.
+    /// Rejects a command. If it is `EXEC` itself, the transaction is discarded.
     fn reject(&mut self, spec: &'static Spec, error: CommandError, began: &mut Instant) {
         if spec.in_multi != InMulti::Executes {
             return self.refuse(error, began);
@@ -223,7 +223,7 @@ impl Connection {
             multi.queued = multi.queued.saturating_add(1);
             let bytes: u64 = args.iter().map(|arg| arg.len() as u64).sum();
             multi.bytes = multi.bytes.saturating_add(bytes + QUEUED_BYTES);
-            // The queue has the bound of an incomplete request: beyond it the connection closes.
+            // The connection closes if the queue exceeds `client-query-buffer-limit`.
             self.session.closing |= multi.bytes > most;
             let needed = multi.bytes as usize + self.queue.len() * EXECUTED_BYTES;
             if let Err(refused) = HEADROOM.check(needed) {
@@ -287,7 +287,7 @@ impl Connection {
             .multi_key()
             .takes_steps(self.session.quorum);
         let mut at_once = match self.start_at_once(node, &queue, &watched, is_step).await {
-            // The connection goes on while other nodes are waited for.
+            // Later requests may start while this transaction waits for other nodes.
             Some((started, Some(keys))) if queue.iter().all(Queued::is_plain_data) => {
                 for queued in &queue {
                     self.server.stats.ran(queued.spec, Duration::ZERO, false);
@@ -300,7 +300,7 @@ impl Connection {
             Some((started, _)) => Some(finished(started).await),
             None => None,
         };
-        // If a node of 0.2.0 has joined meanwhile, the commands of one region are still atomic together.
+        // If a 0.2.0 node has joined meanwhile, retry as a single-region transaction, which is still atomic.
         if is_step
             && !self.is_alone
             && at_once.as_ref().is_some_and(|(data, _)| wants_more(data))
@@ -317,9 +317,9 @@ impl Connection {
         self.take_answer(finished, ticket, running, began);
     }
 
-    /// Notes the commands of a tracking client.
+    /// Registers the queued commands for `CLIENT TRACKING`.
     fn track_queued(&mut self, node: &Arc<Node>, queue: &[Queued]) {
-        // A queued CLIENT CACHING runs after the reads that it is meant for, so all of them are remembered.
+        // A queued `CLIENT CACHING` runs after the reads that it applies to, so all reads are tracked.
         if let Some(tracking) = &mut self.session.tracking
             && queue.iter().any(|it| it.spec.has(Mark::ChangesTracking))
         {
@@ -335,7 +335,7 @@ impl Connection {
         }
     }
 
-    /// Prepares queued scripts to run in the transaction's draft.
+    /// Resolves the queued scripts so that they can run within the transaction.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) {
         for queued in queue.iter_mut().filter(|queued| !queued.denied) {
             let (spec, args) = (queued.spec, &queued.args);
@@ -353,7 +353,7 @@ impl Connection {
         }
     }
 
-    /// Each command with the database that it will run in, and whether its user may still run it.
+    /// Assigns each queued command its database, and checks its permissions again.
     fn placed(&mut self, mut queue: Vec<Queued>) -> Vec<Queued> {
         self.refresh();
         let mut db = self.session.db;
@@ -382,7 +382,8 @@ impl Connection {
             .map_or(queued.db, Db)
     }
 
-    /// Starts all that reads and writes as one command, if one draft can have it. With one that goes to a coordinator come its keys.
+    /// Starts all data commands as one atomic command, if possible. Also returns their keys if the command goes to a single
+    /// coordinator.
     async fn start_at_once(
         &mut self,
         node: &Arc<Node>,
@@ -442,7 +443,7 @@ impl Connection {
         for queued in queue {
             all.push(if queued.is_data() {
                 let reply = replies.next().unwrap_or(Reply::Nil);
-                // It has run before the CLIENT TRACKING that was queued ahead of it.
+                // The command ran before a `CLIENT TRACKING` that was queued ahead of it, so its keys were not tracked.
                 if let Some(now) = &self.session.tracking
                     && tracked
                         .as_ref()
@@ -550,7 +551,7 @@ fn data_of(queue: &[Queued]) -> impl Iterator<Item = &Queued> {
     queue.iter().filter(|queued| queued.is_data())
 }
 
-/// Whether each command either runs over rows or can wait until those have run.
+/// Returns whether the transaction can run atomically: each command is a data command, or can be deferred until those have run.
 fn fits_a_draft(queue: &[Queued]) -> bool {
     let fits = |queued: &Queued| {
         queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES)
@@ -563,10 +564,10 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
         && !from_first(Queued::manages_scripts).any(|queued| queued.held.is_some())
 }
 
-/// The region of all keys, if its coordinator can run the commands over one draft.
+/// Returns the region that contains all keys, if its coordinator can run the commands atomically.
 fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
     let view = node.coordinator.view.load();
-    // A node of 0.2.0 cannot copy in a draft.
+    // A 0.2.0 node cannot copy a key within an atomic transaction.
     let all_copy = || view.nodes.keys().all(|node| view.can(*node, OUTCOMES));
     let fits =
         |queued: &Queued| queued.names_its_keys() && (queued.spec.in_draft.is_none() || all_copy());
@@ -577,7 +578,7 @@ fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
         .one_region(data_of(queue).flat_map(Queued::keys))
 }
 
-/// Takes the answers of those that wait into their places.
+/// Awaits the pending replies, and stores each at its index in `done`.
 async fn take_answer(
     done: &mut [(&'static Spec, Finished)],
     waiting: &mut Vec<(usize, BoxFuture<'static, Finished>)>,
@@ -592,7 +593,7 @@ async fn take_answer(
     }
 }
 
-/// The answer of an EXEC of which a watched key has changed, or cannot be looked at.
+/// Returns the reply of `EXEC` if a watched key has changed or cannot be checked.
 async fn changed(node: &Node, quorum: Quorum, watched: &[WatchedKey]) -> Option<Finished> {
     match node.coordinator.is_unchanged(quorum, watched).await {
         Ok(true) => None,

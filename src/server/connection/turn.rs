@@ -1,7 +1,7 @@
-//! How much of a pipeline is run before its replies are written, and when it is a connection's turn.
+//! Decides how much of a pipeline runs before its replies are flushed, and when a connection must wait to be served.
 //!
-//! The size of a reply that waits for other nodes is not known until it comes. Under `maxmemory` few of them may wait at
-//! first, and twice as many after each turn whose replies were small.
+//! The size of a reply from another node is unknown until it arrives. So under `maxmemory` only a few replies may be pending at
+//! first, and the limit doubles after each flush of small replies.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use crate::tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
 const REQUESTS: usize = 1_000;
-/// Replies that may wait in the first turn of a connection, and at most in that of a later batch.
+/// The limit of pending replies for a new connection, and its maximum at the start of a later batch.
 const FIRST_WAITING: (usize, usize) = (4, 32);
-/// Bytes of replies that end a turn while buffers are to be small.
+/// Under memory pressure, replies are flushed at this size.
 const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
 
-/// The bounds of a connection's turn, and how far it is.
+/// The number of requests served since the last flush, and the limit of pending replies.
 pub(super) struct PipelineTurn {
     served: usize,
     most_waiting: usize,
@@ -34,7 +34,7 @@ impl PipelineTurn {
         }
     }
 
-    /// A batch begins, which may be of other commands than the last.
+    /// Resets the limits for a new batch, whose replies may be larger than those of the last.
     #[inline]
     pub fn begin_batch(&mut self) {
         self.served = 0;
@@ -45,7 +45,7 @@ impl PipelineTurn {
         };
     }
 
-    /// A turn has ended in which so many replies had to wait, and all had so many bytes.
+    /// Adjusts the limit of pending replies after a flush of `bytes`, for which `waited` replies were pending.
     #[inline]
     pub fn end(&mut self, waited: usize, bytes: usize) {
         self.served = 0;
@@ -58,7 +58,7 @@ impl PipelineTurn {
 }
 
 impl Connection {
-    /// Counts a request, and says whether the turn is over.
+    /// Counts a request, and returns whether the replies must be flushed.
     #[inline]
     pub(super) fn ends_turn(&mut self) -> bool {
         self.turn.served += 1;
@@ -69,27 +69,27 @@ impl Connection {
                 && self.server.clients.must_be_frugal()
     }
 
-    /// Whether the batch has to pass a turnstile.
+    /// Returns whether the batch is subject to the concurrency limits under `maxmemory`.
     #[inline]
     pub(super) fn must_queue(&self) -> bool {
         HEADROOM.is_limited()
             && (self.requests.pending_bytes() >= STEP || self.server.clients.is_crowded())
     }
 
-    /// Serves a batch once few others are served that are large, or of a crowd.
+    /// Serves a batch under the concurrency limit for its size.
     pub(super) async fn queue_batch(
         &mut self,
         node: &Arc<Node>,
         stream: &mut Stream,
     ) -> Result<(), End> {
         let (server, bytes) = (self.server.clone(), self.requests.pending_bytes());
-        // Boxed when it begins: thousands may wait here.
+        // The future is allocated only when the batch starts, because thousands of connections may wait here.
         let batch = async { Box::pin(self.serve_batch(node, stream)).await };
         server.clients.throttle(bytes, batch).await
     }
 }
 
-/// A reply that has waited, or a refusal if it is that of a read and there is no memory for it.
+/// Replaces the reply of a read with an OOM error if there is no memory to buffer it.
 #[inline]
 pub(super) fn unless_too_large(finished: Finished, spec: Option<&Spec>) -> Finished {
     if HEADROOM.is_limited()

@@ -24,18 +24,18 @@ use crate::tls::Stream;
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
-/// A command that may wait.
+/// A blocking command.
 pub(super) struct Waiting {
-    /// As it was called, with its prefix if it has one.
+    /// The command as the client sent it, which may be a prefix such as `DYNAMO.WITH`.
     spec: &'static Spec,
     task: Task,
     timeout: BlockTimeout,
-    /// For the slow log, which hears of it once it has been served.
+    /// The arguments for the slow log, which records the command when it completes.
     held: Option<HeldArguments>,
 }
 
 impl Waiting {
-    /// The command as it waits after its first attempt has found nothing.
+    /// Prepares the command for blocking after its first attempt has found no data.
     pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
             task: waiting::from_then_on(self.task, found),
@@ -46,8 +46,7 @@ impl Waiting {
 }
 
 impl Connection {
-    /// Waits until the command has something, its time is over, or it is unblocked; then its reply
-    /// stands in the buffer.
+    /// Blocks until the command gets data, times out or is unblocked, then buffers its reply.
     pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
         let Waiting {
             spec,
@@ -107,7 +106,7 @@ impl Connection {
             Ok(finished) => (finished, Some(spec)),
             Err((reply, ran)) => (Finished::reply(reply), ran),
         };
-        // What it waited is nothing that the node took.
+        // Time spent blocked does not count as execution time.
         let began = Instant::now();
         self.complete(
             finished,
@@ -124,7 +123,7 @@ impl Connection {
     }
 }
 
-/// How a command is to wait if it finds nothing; none if it does not.
+/// Returns the state needed to block on this command, or `None` if it does not block.
 pub(super) fn may_wait(
     session: &Session,
     spec: Option<&'static Spec>,

@@ -33,10 +33,10 @@ use crate::tls::Stream;
 
 /// The time between two rounds of changes. Writes to one row within it are sent as one.
 const ROUND_EVERY: Duration = Duration::from_millis(20);
-/// How often a waiting follower hears from this node, and how often the functions are compared.
+/// The interval of keepalives to a follower, and of checks for changed function libraries.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Why a follower is served no longer.
+/// Why a follower was disconnected.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
     #[error("it has closed the connection")]
@@ -57,16 +57,16 @@ struct Sender<'a> {
     client: &'a Client,
     wants: Follower,
     writer: WriteHalf<&'a mut Stream>,
-    /// Set when the follower speaks. A replica that loads its snapshot reads nothing, and sends line feeds.
+    /// Set when the follower sends data. A replica that is loading its snapshot reads nothing, but sends line feeds.
     has_sent: &'a AtomicBool,
-    /// Whether the snapshot has begun, so that an error can no longer be told.
+    /// Whether the snapshot has started, after which no error reply can be sent.
     has_begun: bool,
     /// The functions that the follower has.
     libraries: Vec<Bytes>,
 }
 
 impl Server {
-    /// Serves a connection that has asked for a snapshot, to its end.
+    /// Serves a connection that has requested a snapshot, until it closes.
     pub(super) async fn serve_follower(
         &self,
         client: &Client,
@@ -76,7 +76,7 @@ impl Server {
         tracing::info!("Follower {} asks for a snapshot", session.addr);
         client.state.lock().progress = Some(Box::new(FollowerProgress::new()));
         let wants = session.follower;
-        // Tools for a Redis Cluster ask each of its nodes.
+        // Redis Cluster tools request a snapshot from every node, so each node sends only its own slots.
         let scope = if session.mode == ClientMode::Cluster && !wants.exports {
             ScanScope::OwnSlots
         } else {
@@ -211,7 +211,7 @@ impl Sender<'_> {
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {
-            // Each follower gets other bytes, so no two may think that they share a history.
+            // Each follower receives a different stream, so each gets a new replication id.
             self.send(format!("+FULLRESYNC {} 0\r\n", run_id()).as_bytes())
                 .await?;
         }
@@ -241,7 +241,7 @@ impl Sender<'_> {
             .await
     }
 
-    /// What stands before the keys. Settles the version.
+    /// Chooses the RDB version, and encodes the part of the snapshot before the keys.
     fn preamble(&self, summary: &mut ExportSummary) -> Vec<u8> {
         let libraries = if self.wants.without_functions {
             &[]
@@ -274,7 +274,7 @@ impl Sender<'_> {
     }
 
     async fn send_changes(&mut self, export: &Export) -> Result<(), FollowError> {
-        // After PSYNC the first acknowledgement says so.
+        // With `PSYNC`, the follower is marked online at its first acknowledgement instead.
         if self.wants.command == Some("SYNC") {
             note(self.client, |progress| progress.state = "online");
         }
@@ -298,10 +298,10 @@ impl Sender<'_> {
         }
     }
 
-    /// Sends the functions if they have changed, and a sign of life. Returns how many bytes that were.
+    /// Sends the function libraries if they have changed, and a `PING`. Returns the number of bytes sent.
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
-        // If they cannot be read now, the next tick tries again.
+        // If the libraries cannot be read, the next tick retries.
         if let Some(libraries) = self
             .coordinator
             .libraries()

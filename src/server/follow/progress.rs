@@ -7,19 +7,19 @@ use tokio::time::Instant;
 use crate::commands::Session;
 use crate::commands::core::facts::FollowerFacts;
 
-/// Rounds that are remembered for a follower that does not acknowledge them.
+/// The maximum number of unacknowledged batches of changes that are tracked per follower.
 const MAX_ROUNDS: usize = 4096;
 
 /// What a follower was sent, and what it has acknowledged. Offsets count the bytes after the snapshot.
 #[derive(Debug)]
 pub struct FollowerProgress {
-    /// Redis' word for the stage.
+    /// The replica state as `INFO replication` shows it.
     pub(super) state: &'static str,
     sent: u64,
     acknowledged: Option<u64>,
-    /// The offsets at which unacknowledged rounds ended, and when they began.
+    /// The end offset and start time of each unacknowledged batch of changes.
     rounds: VecDeque<(u64, Instant)>,
-    /// It has all writes from before this time.
+    /// The follower has all writes from before this time.
     complete_until: Instant,
 }
 
@@ -60,7 +60,7 @@ impl FollowerProgress {
         }
     }
 
-    /// The facts of the follower with this session.
+    /// Returns the follower's state for `INFO replication` and `ROLE`.
     pub fn facts(&self, session: &Session) -> FollowerFacts {
         let host = session.addr.rsplit_once(':').map_or("", |(host, _)| host);
         FollowerFacts {

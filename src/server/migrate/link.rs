@@ -17,13 +17,13 @@ use crate::resp::Reply;
 use crate::resp::client_side::{encode_command, read_reply};
 use crate::tls::{Stream, Tls};
 
-/// How many unused connections are kept, and how long: as in Redis.
+/// The maximum number of idle connections, as in Redis.
 const MAX_IDLE: usize = 64;
-/// The timeout applies to each so many bytes that are written.
+/// The write timeout applies to each chunk of this size.
 const WRITE_BYTES: usize = 64 << 10;
 const MAX_REPLY_BYTES: u64 = 4096;
 
-/// The unused connections of a node.
+/// The idle connections to `MIGRATE` targets.
 #[derive(Default)]
 pub struct LinkPool(Arc<Mutex<Idle>>);
 
@@ -41,12 +41,11 @@ pub(super) struct Link {
 }
 
 impl LinkPool {
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.0.lock().links.len()
     }
 
-    /// A kept connection serves only calls with the same login, so that no client acts with another's rights.
+    /// Opens or reuses a connection. Reuse requires the same credentials, so that no client gets another's permissions.
     pub(super) async fn open(
         &self,
         migration: &Migration,
@@ -64,7 +63,7 @@ impl LinkPool {
         if let Some((link, _)) = kept {
             let began = Instant::now();
             match link.greet(migration).await {
-                // The target has closed it meanwhile.
+                // The target has closed the pooled connection, so open a new one.
                 Err(MigrateError::Read | MigrateError::Write)
                     if began.elapsed() < migration.timeout => {}
                 greeted => return greeted,
@@ -118,7 +117,7 @@ async fn connect(target: &MigrateTarget, tls: Option<&Tls>) -> Option<Stream> {
 }
 
 impl Link {
-    /// Both replies are awaited before any key is sent, which would otherwise land in the wrong database.
+    /// Sends `AUTH` and `SELECT`, and awaits both replies, so that no key is written to the wrong database.
     async fn greet(mut self, migration: &Migration) -> Result<Link, MigrateError> {
         self.timeout = migration.timeout;
         let mut commands = BytesMut::new();
@@ -153,7 +152,7 @@ impl Link {
             .ok_or(MigrateError::Write)
     }
 
-    /// Only `OK` counts as success: a key is deleted on the strength of it.
+    /// Reads a reply. Only `OK` counts as success, because the local key is then deleted.
     pub async fn reply(&mut self) -> Result<(), MigrateError> {
         let mut line = Vec::new();
         let mut bounded = (&mut self.stream).take(MAX_REPLY_BYTES);

@@ -1,5 +1,5 @@
-//! `MIGRATE`. Redis blocks all clients while it runs. Here they go on, so a key is deleted only if it still is what the
-//! target got, and is sent again otherwise.
+//! `MIGRATE`. Unlike in Redis, other clients keep running. So a key is deleted only if it is unchanged since it was sent, and is
+//! sent again otherwise.
 
 mod link;
 
@@ -18,12 +18,12 @@ use crate::replication::migrate::Dumped;
 use crate::replication::{Coordinator, Finished, Started, Task, Wrote};
 use crate::resp::{Reply, encode_command};
 
-/// Keys that are in memory at once.
+/// The number of keys that are held in memory at once.
 const BATCH: usize = 32;
 /// How often a key that keeps changing is sent.
 const TRIES: usize = 5;
 
-/// What the client is told.
+/// The error replies of `MIGRATE`.
 #[derive(Debug, thiserror::Error)]
 enum MigrateError {
     #[error("IOERR error or timeout connecting to the client")]
@@ -54,7 +54,7 @@ struct Transfer {
     coordinator: Arc<Coordinator>,
     task: Task,
     migration: Migration,
-    /// Opened for the first key that exists.
+    /// The connection to the target, opened when the first existing key is found.
     link: Option<Link>,
     /// The first error about a single key. The others are moved all the same.
     refused: Option<MigrateError>,
@@ -112,7 +112,7 @@ impl Transfer {
         self.refused.take().map_or(Ok(Reply::ok()), Err)
     }
 
-    /// Returns the keys that changed on the way.
+    /// Migrates the keys, and returns those that changed during the transfer.
     async fn move_keys(
         &mut self,
         keys: Vec<Bytes>,
@@ -144,7 +144,7 @@ impl Transfer {
         Ok(changed)
     }
 
-    /// Returns the keys that the target has taken.
+    /// Sends `RESTORE` for each key, and returns the keys that the target has accepted.
     async fn restore(
         &mut self,
         dumps: Vec<Dumped>,

@@ -1,4 +1,4 @@
-//! What this node knows of itself, put together for INFO, MEMORY, LATENCY and their kin.
+//! Collects this node's state for `INFO`, `MEMORY`, `LATENCY` and similar commands.
 
 use super::stats::{CommandStats, Stats, Sum};
 use super::system::{self, Process};
@@ -18,7 +18,6 @@ use crate::server::Server;
 use crate::server::layouts::to_take_over;
 use crate::storage::{FORMAT_VERSION, StoreUsage};
 
-/// Collects all facts of this node.
 pub fn of(server: &Server) -> Facts {
     let process = Process::read();
     let usage = server.node().replica().store().usage();
@@ -65,7 +64,7 @@ fn followers(server: &Server) -> ReplicationFacts {
     }
 }
 
-/// The cluster as cluster mode shows it.
+/// Returns the nodes and slots that the `CLUSTER` commands report.
 pub fn cluster(node: &Node) -> ClusterFacts {
     let view = node.coordinator.view.load();
     let members = view
@@ -75,7 +74,7 @@ pub fn cluster(node: &Node) -> ClusterFacts {
     let ids: Vec<NodeId> = members.clone().map(|it| it.member.id).collect();
     let nodes: Vec<ClusterNode> = members
         .map(|Standing { member, live, .. }| ClusterNode {
-            // A node's own id, filled up to the length that clients know.
+            // The node id, padded to the 40 characters that clients expect.
             id: format!("{:016x}{:024}", member.id.0, 0),
             name: member.name.clone(),
             host: member.host.clone(),
@@ -123,7 +122,7 @@ fn server_facts(server: &Server) -> ServerFacts {
     }
 }
 
-/// In the words of Redis. Upstart is never told anything.
+/// Returns the value of `process_supervised` in `INFO`. Upstart is never notified, so it counts as `no`.
 fn supervised(by: Supervised) -> &'static str {
     match by {
         Supervised::Systemd => "systemd",
@@ -154,7 +153,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         (samples.note_memory(facts.used), samples.startup)
     };
     let total_system = system::total_memory();
-    // Where the machine does not say what it has, what is taken is the least that it has.
+    // If the machine's total memory is unknown, the memory in use is a lower bound.
     let limit = server
         .settings
         .config()
@@ -253,8 +252,8 @@ fn commands(server: &Server) -> Vec<CommandFacts> {
     facts
 }
 
-/// How long calls took, per command that was called, in the order of their names. Calls beyond the last bound are in the
-/// sum of calls only.
+/// Returns a latency histogram for each command that was called, sorted by name. Calls above the last bucket count only in the
+/// total.
 pub fn histograms(stats: &Stats) -> Vec<Histogram> {
     let called = stats.commands().filter(|(_, stats)| stats.calls.get() > 0);
     let mut all: Vec<Histogram> = called
@@ -277,7 +276,7 @@ pub fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
     BUCKETS_US.into_iter().zip(counts)
 }
 
-/// Only where the count grows.
+/// Omits the empty buckets of a cumulative histogram.
 fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
     let mut before = 0;
     cumulative
@@ -285,7 +284,7 @@ fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Upper bounds of the buckets in which the percentiles `asked` for lie: never less than the truth, up to the last bound.
+/// Returns the upper bound of the bucket of each requested percentile. It underestimates only above the last bucket.
 fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> {
     let calls: u64 = stats.buckets.iter().map(Sum::get).sum();
     if calls == 0 {
@@ -308,7 +307,7 @@ fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> 
     )
 }
 
-/// This store's own section.
+/// Returns the redynamo-specific section of `INFO`.
 fn own(
     server: &Server,
     usage: &StoreUsage,
@@ -486,7 +485,7 @@ fn replication() -> Vec<(&'static str, String)> {
         .collect()
 }
 
-/// What an operator looks at first: what is owed to others, and whether this node is well.
+/// Returns the `INFO` fields for node health, pending hints and anti-entropy.
 fn health(node: &Node) -> Vec<(&'static str, String)> {
     let stats = node.replica().hints().stats();
     let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
@@ -551,27 +550,25 @@ pub fn flag(yes: bool) -> String {
     u8::from(yes).to_string()
 }
 
-/// Nodes and partitions as this node sees them now.
+/// Counts of nodes and partitions in this node's current view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Census {
-    /// Members.
     pub nodes: u64,
-    /// Those that answer, this one included.
+    /// The reachable nodes, including this one.
     pub live: u64,
     /// Partitions that this node owns.
     pub owned: u64,
-    /// Those that it coordinates.
+    /// Partitions that this node coordinates.
     pub coordinated: u64,
-    /// Coordinated partitions for which this node is not authoritative yet.
+    /// Coordinated partitions for which this node may still lack acknowledged writes.
     pub catching_up: u64,
-    /// Partitions owned of which another owner is away or does not count.
+    /// Owned partitions with an owner that is down or does not count in quorums.
     pub short: u64,
-    /// Of these, those with fewer owners now than the largest W needs that a database is set to.
+    /// Owned partitions with fewer available owners than the write quorum of some database.
     pub without_quorum: u64,
 }
 
 impl Census {
-    /// Counts them.
     pub fn of(node: &Node) -> Census {
         let coordinator = &node.coordinator;
         let view = coordinator.view.load_full();
@@ -629,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn info_is_pairs_and_tells_what_was_done() {
+    fn info_reports_command_and_keyspace_statistics() {
         let server = server();
         for command in [
             "set a 1",
@@ -720,7 +717,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_silent_peer_says_so() {
+    fn info_reports_an_unreachable_peer() {
         let info = info(&server_among(2, "").0);
         let of = |name: &str| info.get(name).cloned().unwrap_or_default();
         assert_eq!(
@@ -734,14 +731,14 @@ mod tests {
     }
 
     #[test]
-    fn a_run_id_is_40_hex_digits_of_its_own() {
+    fn run_ids_are_unique_and_have_40_hex_digits() {
         let (one, other) = (server(), server());
         assert!(one.run_id.len() == 40 && one.run_id.bytes().all(|byte| byte.is_ascii_hexdigit()));
         assert_ne!(one.run_id, other.run_id);
     }
 
     #[test]
-    fn percentiles_are_the_bounds_that_so_many_calls_stay_under() {
+    fn percentiles_are_upper_bounds_of_histogram_buckets() {
         let stats = Stats::new();
         let get = find(b"get").unwrap();
         for (micros, calls) in [(20, 90), (300, 9), (u64::MAX, 1)] {

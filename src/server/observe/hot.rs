@@ -1,6 +1,5 @@
-//! Which keys are used most lately. One command in 64 is looked at; of the keys seen there the heaviest are kept (Metwally
-//! et al. 2005, Space-Saving), and what is old fades. So a key that takes a hundredth of the load is there, and a quiet
-//! one may be there by chance.
+//! Estimates the hottest keys. One command in 64 is sampled, the most frequent keys are kept (Metwally et al. 2005,
+//! Space-Saving), and counts decay. A key with a hundredth of the load is listed, and a rarely used one may be listed by chance.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,13 +14,13 @@ use crate::commands::core::spec::Handler;
 use crate::metrics::COUNTS_ANYTHING;
 use crate::resp::Arguments;
 
-/// One command in so many is looked at: a power of two.
+/// One in this many commands is sampled. It must be a power of two.
 const ONE_IN: u64 = 64;
-/// Keys that are kept.
+/// The number of keys that are tracked.
 const KEPT: usize = 64;
-/// After this time a use counts half.
+/// The half-life of access counts.
 const HALF_LIFE: Duration = Duration::from_secs(10);
-/// Bytes of a key that are shown.
+/// Keys are truncated to this length.
 const MAX_BYTES: usize = 64;
 
 /// An estimate of the most used keys.
@@ -31,24 +30,24 @@ pub struct HotKeys {
     kept: Mutex<Kept>,
 }
 
-/// The keys kept, in lists side by side: they are looked through for most keys that come, and numbers are quick to compare.
+/// The tracked keys, in parallel arrays: most samples need a linear search, which is fast over plain numbers.
 #[derive(Debug, Default)]
 struct Kept {
     keys: Vec<Bytes>,
-    /// What stands for each in comparisons.
+    /// The hash of each key, for searching.
     hashes: Vec<u64>,
-    /// How often each was seen, less what has faded.
+    /// The decayed sample count of each key.
     seen: Vec<f64>,
     at: Option<Instant>,
 }
 
 impl HotKeys {
-    /// A command of a client is about to run.
+    /// Counts a command that is about to run, and records its keys if it is sampled.
     pub fn see(&self, spec: Option<&Spec>, args: &Arguments) {
         if !COUNTS_ANYTHING {
             return;
         }
-        // Spread over the numbers, so that no rhythm of a client keeps step with it.
+        // Hash the counter, so that sampling cannot synchronize with a periodic workload.
         let number = self
             .commands
             .mine()
@@ -72,7 +71,7 @@ impl HotKeys {
         keys.for_each(|key| kept.count(key));
     }
 
-    /// Keys with how many commands a second they get, the hottest first.
+    /// Returns keys with their estimated commands per second, the hottest first.
     pub fn hottest(&self, now: Instant) -> Vec<(Bytes, f64)> {
         let mut kept = self.kept.lock();
         kept.fade(now);
@@ -112,7 +111,7 @@ impl Kept {
             for (at, seen) in self.seen.iter().enumerate() {
                 least = if *seen < self.seen[least] { at } else { least };
             }
-            // It may have been seen as often as the one that it replaces, for all that is known.
+            // As in Space-Saving, the new key inherits the count of the key that it replaces.
             self.seen[least] += 1.0;
             self.keys[least] = Bytes::copy_from_slice(shown);
             self.hashes[least] = hash;
@@ -126,7 +125,7 @@ mod tests {
     use crate::commands::lookup;
 
     #[test]
-    fn a_key_with_a_part_of_the_load_is_found_among_thousands_and_forgotten_when_it_cools() {
+    fn a_hot_key_is_found_among_thousands_and_its_rate_decays() {
         let hot = HotKeys::default();
         let start = Instant::now();
         for round in 0..6_000u32 {
@@ -140,7 +139,7 @@ mod tests {
                 start + Duration::from_millis(u64::from(round) * 10),
             );
         }
-        // 100 looks a second are 6,400 commands, a tenth of them for one key.
+        // 100 samples per second represent 6,400 commands, a tenth of them for one key.
         let end = start + Duration::from_secs(60);
         let (key, rate) = hot.hottest(end).swap_remove(0);
         assert_eq!(key, "hot");
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn one_command_in_64_is_looked_at_whatever_their_rhythm() {
+    fn one_command_in_64_is_sampled_in_a_periodic_workload() {
         let hot = HotKeys::default();
         let commands = ["get a", "mset b 1 c 2", "ping"].map(|line| -> Arguments {
             line.split(' ')

@@ -19,10 +19,10 @@ use crate::commands::{Answer, Call};
 use crate::resp::Reply;
 use crate::ring::Slot;
 
-/// The memory of one ranking, and what an entry takes beside its key.
+/// The memory limit of one ranking of keys.
 const RANKING_BYTES: usize = 1 << 20;
 const ENTRY_BYTES: usize = 96;
-/// A ranking always has room for twice the largest `COUNT`.
+/// The minimum capacity of a ranking: twice the largest `COUNT` of `HOTKEYS`.
 const LEAST_ENTRIES: usize = 128;
 
 /// The running measurement, or the results of the last one.
@@ -40,7 +40,7 @@ struct Measurement {
     began_wall: Duration,
     began: (Instant, CpuFacts),
     ended: Option<(Duration, CpuFacts)>,
-    /// Microseconds and bytes: of sampled commands of the selected slots, of all commands of those, and of all commands.
+    /// Total microseconds and bytes for: sampled commands in the selected slots, all commands in those slots, and all commands.
     sums: [[u64; 2]; 3],
     by_time: Ranking,
     by_bytes: Ranking,
@@ -50,9 +50,9 @@ struct Measurement {
 /// The heaviest keys, by lossy counting: when it is full, the lighter half is dropped.
 #[derive(Default)]
 struct Ranking {
-    /// Each key's weight since it entered, and the most that it can have had before.
+    /// Each key's weight since its insertion, and an upper bound on its earlier weight.
     keys: HashMap<Bytes, (u64, u64)>,
-    /// No dropped key was heavier.
+    /// An upper bound on the weight of any dropped key.
     dropped: u64,
     bytes: usize,
     total: u64,

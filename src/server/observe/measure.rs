@@ -1,4 +1,4 @@
-//! The page of metrics: every declared metric, looked up where its value is.
+//! Collects the value of every declared metric for a scrape.
 
 mod exporter;
 
@@ -21,11 +21,11 @@ use crate::server::layouts::to_take_over;
 use crate::server::{DiskSpace, Server};
 use crate::storage::StoreUsage;
 
-/// What commands are told apart by in the histogram of their times.
+/// The values of the `class` label in the command duration histogram.
 const CLASSES: [&str; 3] = ["read", "write", "other"];
 
 impl Server {
-    /// Everything that Prometheus may know. Looks at files and takes locks: off the threads that serve sockets.
+    /// Renders all metrics. It reads files and takes locks, so it must not run on an I/O thread.
     pub fn metrics(&self) -> String {
         let (node, mut page) = (&self.node(), MetricsPage::new());
         m::COUNTS
@@ -101,7 +101,7 @@ impl Server {
         )
     }
 
-    /// What the alerts about backups watch, as lines of `INFO`.
+    /// Returns the conditions of the backup alerts as `INFO` fields.
     pub(super) fn backup_facts(&self) -> [(&'static str, String); 2] {
         let (last, (age, limit)) = (
             self.node().backups.last_backup(),
@@ -196,7 +196,7 @@ fn timings(stats: &Stats, class: &str) -> Timings {
     Timings::of(&counts, micros)
 }
 
-/// The first database is always there, so that an empty store shows 0 and not nothing.
+/// Adds the key counts. Database 0 is always included, so that an empty store reports 0.
 fn keys(sampler: &Sampler, page: &mut MetricsPage) {
     let keyspace = sampler.keyspace();
     let empty = keyspace
@@ -301,7 +301,7 @@ fn standing(node: &Node, page: &mut MetricsPage) {
     );
 }
 
-/// Series by node: as many as there are members, under the names that the operator gave them.
+/// Adds one series per peer, labelled with its node name.
 fn peers(node: &Node, page: &mut MetricsPage) {
     let view = node.coordinator.view.load_full();
     let (hints, opinions) = (node.replica().hints().stats(), node.liveness.opinions());
@@ -360,7 +360,7 @@ fn commits(node: &Node, page: &mut MetricsPage) {
     page.set(&m::ROW_CACHE_MISSES, replica.row_cache().misses());
 }
 
-/// Seconds since a moment; 0 since none.
+/// Returns the seconds since `since_ms`, or 0 if that is unset (0).
 fn age_s(since_ms: u64, now_ms: u64) -> f64 {
     if since_ms == 0 {
         0.0
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_counts_what_was_done() {
+    fn metrics_count_the_executed_commands() {
         let page = busy().metrics();
         for line in [
             "redynamo_commands_total{cmd=\"get\",outcome=\"ok\"} 2",
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_make_up_no_labels_and_whatever_they_fail_with_is_counted() {
+    fn unknown_error_codes_are_counted_under_one_label() {
         let server = server();
         (0..200).for_each(|n| server.stats.error(format!("CODE{n} made up").as_bytes()));
         server.stats.error(b"WRONGTYPE of a key");
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_with_several_values_are_counted_until_they_have_one() {
+    fn keys_with_siblings_are_counted_until_overwritten() {
         let server = server();
         let shows = |line: &str| server.metrics().lines().any(|shown| shown == line);
         for command in [

@@ -1,4 +1,4 @@
-//! MONITOR: commands as they come, shown to the monitors of all nodes. One on `cluster-port` sees only its own node.
+//! `MONITOR`: reports commands to the monitors of all nodes. A monitor on `cluster-port` sees only its own node.
 //!
 //! A line is sent just before its command runs; the line of `EXEC` follows those of its commands,
 //! and a script's lines come once it has taken effect. As in Redis, administrative commands and
@@ -17,7 +17,7 @@ use crate::commands::{Call, Spec};
 use crate::server::Server;
 
 impl Server {
-    /// Shows monitors a command that a client has `db` for.
+    /// Reports a client's command in database `db` to the monitors.
     pub(in crate::server) fn show(
         &self,
         session: &Session,
@@ -25,7 +25,7 @@ impl Server {
         spec: &'static Spec,
         args: &[Bytes],
     ) {
-        // Only scripts are flagged SKIP_MONITOR, and are shown all the same: Redis does that where it runs them.
+        // `SKIP_MONITOR` is ignored: only script commands have it, and Redis reports those too when it runs them.
         if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
             return;
         }
@@ -41,13 +41,13 @@ impl Server {
     }
 }
 
-/// The line of a command that a script has had done.
+/// Formats the `MONITOR` line for a command called by a script.
 pub(in crate::server) fn line_of_script(db: Db, call: &Call) -> Bytes {
     let now_us = u64::try_from(system::wall().as_micros()).unwrap_or(u64::MAX);
     line(now_us, db, "lua", call.spec, call.args)
 }
 
-/// `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
+/// Formats a `MONITOR` line, such as `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.
 fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) -> Bytes {
     let secret = slow::secrets(spec, args);
     let mut line = format!(
@@ -67,7 +67,7 @@ fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) ->
     line.into()
 }
 
-/// In double quotes; what is not printable ASCII as an escape.
+/// Appends `arg` in double quotes, escaping bytes that are not printable ASCII.
 fn quote(arg: &[u8], line: &mut String) {
     line.push('"');
     for &byte in arg {
@@ -92,7 +92,7 @@ mod tests {
     use crate::commands::find;
 
     #[test]
-    fn a_line_is_that_of_redis() {
+    fn monitor_lines_use_the_redis_format() {
         let args = ["set", "k", "a\"\\\n\r\t\u{7}\u{8}\u{1}ä"].map(Bytes::from);
         assert_eq!(
             line(

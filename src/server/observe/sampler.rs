@@ -22,7 +22,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The latest samples.
 #[derive(Debug)]
 pub struct Samples {
-    /// Commands a second.
     pub commands_per_s: u64,
     /// Bytes a second from clients.
     pub input_per_s: f64,
@@ -30,18 +29,18 @@ pub struct Samples {
     pub output_per_s: f64,
     /// The most memory that was ever seen allocated, in bytes.
     pub peak: u64,
-    /// Memory allocated at the first look, in bytes.
+    /// The bytes allocated at startup.
     pub startup: u64,
-    /// When all that had been written was last seen to be on disk, in seconds since the epoch.
+    /// When all writes were last observed to be synced, in seconds since the epoch.
     pub synced_s: u64,
-    /// Databases of the whole cluster that have keys.
+    /// The cluster-wide key counts per database.
     pub keyspace: BTreeMap<Db, Tally>,
     last: Sums,
     /// The next database to probe although it has no known keys. Rotates through all databases.
     turn: u8,
 }
 
-/// Sums at a moment.
+/// Counter totals at one instant.
 #[derive(Debug, Clone, Copy)]
 struct Sums {
     at: Instant,
@@ -51,7 +50,6 @@ struct Sums {
 }
 
 impl Samples {
-    /// Nothing was seen yet but the memory in use.
     pub fn new() -> Samples {
         let allocated = system::allocated();
         Samples {
@@ -72,13 +70,13 @@ impl Samples {
         }
     }
 
-    /// Takes in how much memory is allocated now; answers the peak.
+    /// Records the allocated bytes, and returns the peak.
     pub fn note_memory(&mut self, allocated: u64) -> u64 {
         self.peak = self.peak.max(allocated);
         self.peak
     }
 
-    /// Begins anew with what goes on lately (CONFIG RESETSTAT).
+    /// Resets the memory peak and the baseline for rates, for `CONFIG RESETSTAT`.
     pub fn restart_peaks(&mut self) {
         self.peak = system::allocated();
         self.last = Sums {
@@ -95,7 +93,7 @@ impl Samples {
             .saturating_duration_since(self.last.at)
             .as_secs_f64()
             .max(1e-3);
-        // Sums that were reset meanwhile begin at 0 again.
+        // Saturate, because the counters may have been reset since the last sample.
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         self.commands_per_s = rate(now.commands, self.last.commands).round() as u64;
         self.input_per_s = rate(now.input, self.last.input);
@@ -128,7 +126,6 @@ impl Sampler {
         self.samples.lock()
     }
 
-    /// One look.
     pub async fn sample(&self, stats: &Stats) {
         let sums = Sums {
             at: Instant::now(),
@@ -147,7 +144,7 @@ impl Sampler {
         }
     }
 
-    /// When all that had been written was last known to be on disk: now, if it is, else `before`.
+    /// Returns the current time if all writes are synced, and otherwise `before`.
     pub(super) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.current.get().replica().committer().clone();
         if committer.synced() >= committer.last() {
@@ -181,7 +178,7 @@ impl Sampler {
             .collect()
     }
 
-    /// Databases with keys that this node coordinates: those of all nodes add up to the cluster's.
+    /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
     pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, Tally> {
         let view = self.current.get().coordinator.view.load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
@@ -222,14 +219,14 @@ impl Sampler {
 
     async fn sample_keyspace(&self) {
         for db in self.dbs_to_ask() {
-            // What is not answered for stays as it was: a node that is away is no reason to show fewer keys.
+            // On failure keep the previous count, so that an unreachable node does not lower it.
             if let Ok(tally) = self.current.get().coordinator.scanner().db_tally(db).await {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }
     }
 
-    /// Databases that are known to have something, and one more.
+    /// Returns the databases that are known to have keys, plus one other in rotation.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
         let mut local: BTreeSet<Db> = self
             .current
@@ -256,7 +253,7 @@ impl Sampler {
 }
 
 impl Server {
-    /// Looks once a second, for as long as the runtime lives.
+    /// Takes samples and checks client buffers once a second.
     pub async fn sample_loop(self: Arc<Self>) {
         loop {
             sleep(PAUSE).await;
@@ -272,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_what_was_added_since_the_last_look() {
+    fn rates_are_computed_between_consecutive_samples() {
         let mut samples = Samples::new();
         let start = samples.last.at;
         let sums = |after_ms: u64, sum: u64| Sums {
@@ -296,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peak_never_sinks() {
+    fn peak_memory_never_decreases() {
         let mut samples = Samples::new();
         let peak = samples.peak;
         assert_eq!(samples.note_memory(peak + 10), peak + 10);

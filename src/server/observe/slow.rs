@@ -1,7 +1,7 @@
 //! The slow log: the latest commands that took at least `slowlog-log-slower-than`, as SLOWLOG shows them.
 //!
-//! A command's arguments are gone once it has run, so they are held on the side from its start: some reference counts,
-//! no copies. Only what turns out slow is shortened, freed of secrets and kept.
+//! Running a command consumes its arguments, so references to them are kept from its start, without copying. Only the arguments
+//! of a slow command are truncated, redacted and stored.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,9 +17,9 @@ use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::config::{self, Config};
 use crate::resp::Arguments;
 
-/// Redis keeps so many arguments of a command; the last place says how many more there were.
+/// The number of arguments that are logged, as in Redis. If there are more, the last entry gives the number omitted.
 const MAX_ARGUMENTS: usize = 32;
-/// Redis keeps so many bytes of an argument.
+/// Logged arguments are truncated to this length, as in Redis.
 const MAX_BYTES: usize = 128;
 /// Replaces a secret argument.
 pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
@@ -27,10 +27,10 @@ pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 /// The latest slow commands, and the settings that select them.
 #[derive(Debug, Default)]
 pub struct SlowLog {
-    /// In microseconds; `u64::MAX`: nothing is slow.
+    /// In microseconds; `u64::MAX` disables the log.
     threshold: AtomicU64,
     limit: AtomicUsize,
-    /// Whether commands are followed step by step.
+    /// Whether commands are traced.
     traces: AtomicBool,
     kept: Mutex<Kept>,
 }
@@ -47,7 +47,7 @@ struct Kept {
 pub struct HeldArguments {
     spec: &'static Spec,
     args: Arguments,
-    /// How many there were.
+    /// The number of arguments before truncation.
     count: usize,
 }
 
@@ -59,7 +59,7 @@ impl SlowLog {
         log
     }
 
-    /// Takes over the bounds of `config`.
+    /// Applies the slow log settings.
     pub fn configure(&self, config: &Config) {
         let micros = |slow: Duration| u64::try_from(slow.as_micros()).unwrap_or(u64::MAX);
         self.threshold.store(
@@ -112,7 +112,7 @@ impl SlowLog {
         }
     }
 
-    /// The latest `count`, latest first.
+    /// Returns the latest `count` entries, newest first.
     pub fn latest(&self, count: usize) -> Vec<SlowEntry> {
         self.kept
             .lock()
@@ -123,17 +123,15 @@ impl SlowLog {
             .collect()
     }
 
-    /// How many are kept.
     pub fn len(&self) -> usize {
         self.kept.lock().entries.len()
     }
 
-    /// Whether none is.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Forgets them; ids go on.
+    /// Removes all entries. Entry ids keep increasing.
     pub fn reset(&self) {
         self.kept.lock().entries.clear();
     }
@@ -148,7 +146,7 @@ impl SlowLog {
 }
 
 impl HeldArguments {
-    /// The arguments, shortened, without secrets, in memory of their own.
+    /// Returns copies of the arguments, truncated and with secrets redacted.
     fn shown(&self) -> Vec<Bytes> {
         let secret = secrets(self.spec, &self.args);
         let shown = |(at, arg): (usize, &Bytes)| if secret(at) { REDACTED } else { shortened(arg) };
@@ -166,7 +164,7 @@ impl HeldArguments {
     }
 }
 
-/// The argument in memory of its own: a slice would keep the whole request alive.
+/// Returns a truncated copy of the argument. A slice would keep the whole request alive.
 fn shortened(arg: &Bytes) -> Bytes {
     match arg.get(..MAX_BYTES).filter(|_| arg.len() > MAX_BYTES) {
         Some(first) => [
@@ -179,7 +177,7 @@ fn shortened(arg: &Bytes) -> Bytes {
     }
 }
 
-/// Which arguments nobody may read afterwards.
+/// Returns a predicate for the positions of the arguments that must be redacted.
 pub(super) fn secrets<'a>(
     spec: &'static Spec,
     args: &'a [Bytes],
@@ -255,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_long_enough_is_kept_latest_first_and_ids_go_on() {
+    fn slow_commands_are_listed_newest_first_and_ids_survive_a_reset() {
         let log = log("100", "2");
         for took in [99, 100, 101, 102] {
             run(&log, "get k", took);
@@ -273,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_keeps_everything_and_a_negative_bound_nothing() {
+    fn threshold_zero_logs_all_commands_and_a_negative_one_none() {
         assert_eq!(run(&log("0", "9"), "get k", 0), ["get", "k"]);
         assert!(run(&log("-1", "9"), "get k", u64::MAX).is_empty());
         assert!(run(&log("0", "0"), "get k", 9).is_empty());
@@ -327,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_follow_the_configuration() {
+    fn slow_log_length_and_threshold_can_be_reconfigured() {
         let (first, settings) = (log("0", "9"), Sources::default().load().unwrap());
         run(&first, "get a", 1);
         run(&first, "get b", 1);

@@ -1,10 +1,11 @@
 //! Sends traces of sampled commands to an OpenTelemetry collector (OTLP over HTTP, as JSON), with a
 //! span for each node that took part.
 //!
-//! The steps are those that `DYNAMO.TRACE` shows, so that a command is followed in one way only, and where nobody follows it
-//! this costs nothing. The protocol's own crates would bring an HTTP client, a gRPC server and protobuf for one document.
+//! Spans reuse the events of `DYNAMO.TRACE`, so there is one tracing mechanism, which costs nothing for untraced commands. The
+//! OpenTelemetry crates would add an HTTP client, a gRPC server and protobuf for one JSON document.
 //!
-//! Deliberately absent: keys and values; TLS (a collector stands beside its node); keeping what a collector does not take.
+//! Traces contain no keys or values. There is no TLS, since a collector runs next to its node, and failed exports are not
+//! retried.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -28,45 +29,42 @@ use crate::node::CurrentNode;
 const EVERY: Duration = Duration::from_secs(2);
 /// Most traces that wait for the next export; further ones are dropped.
 const MOST: usize = 1_000;
-/// Of an answer nothing but its first line is looked at.
+/// The bytes read of the collector's response. Only its status line is used.
 const ANSWER_BYTES: u64 = 1_024;
-/// What OTLP calls a span that serves a request, and an outcome that is an error.
+/// The OTLP codes for a server span and for an error status.
 const KIND_SERVER: u8 = 2;
 const STATUS_ERROR: u8 = 2;
 
-/// Commands that were followed, on their way to the collector.
+/// Samples commands for tracing, and queues their traces for the collector.
 #[derive(Debug, Default)]
 pub struct Spans {
-    /// One command in so many is followed; 0: none.
+    /// One in this many commands is traced; 0 disables tracing.
     one_in: AtomicU64,
     commands: AtomicU64,
     waiting: Mutex<Vec<Followed>>,
 }
 
-/// A command that was followed to its end.
+/// The trace of a finished command.
 #[derive(Debug)]
 pub struct Followed {
-    /// The command's name.
     pub name: String,
-    /// When it was over, since the epoch.
+    /// The end time, since the epoch.
     pub ended: Duration,
-    /// How long it took.
     pub took: Duration,
-    /// Its reply was an error.
+    /// Whether the reply was an error.
     pub failed: bool,
     /// The steps of the command's trace.
     pub steps: Vec<TracedStep>,
 }
 
 impl Spans {
-    /// Follows as many commands as `config` says.
     pub fn new(config: &Config) -> Spans {
         let spans = Spans::default();
         spans.configure(config);
         spans
     }
 
-    /// Takes over how many are followed.
+    /// Applies the configured sampling rate.
     pub fn configure(&self, config: &Config) {
         let one_in = if config.trace_collector.is_some() {
             config.trace_one_in
@@ -76,7 +74,7 @@ impl Spans {
         self.one_in.store(one_in, Ordering::Relaxed);
     }
 
-    /// Whether the next command is to be followed.
+    /// Returns whether to trace the next command.
     pub fn draw(&self) -> bool {
         let one_in = self.one_in.load(Ordering::Relaxed);
         one_in > 0
@@ -166,7 +164,7 @@ fn letter(all: &[Followed], here: &str) -> Value {
     json!({"resourceSpans": nodes.collect::<Vec<_>>()})
 }
 
-/// The span of the node that the client talked to, and below it one for each other node that did something.
+/// Returns a root span for the client's node, and a child span for each other node that took part.
 fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> {
     let (ended, began) = (followed.ended, followed.ended.saturating_sub(followed.took));
     let nanos = |us: u64| (began + Duration::from_micros(us)).as_nanos().to_string();
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_that_took_part_has_a_span_below_that_of_the_first() {
+    fn each_other_participating_node_gets_a_child_span() {
         let letter = letter(&[followed()], "a");
         let span = |node: usize| &letter["resourceSpans"][node]["scopeSpans"][0]["spans"][0];
         let (here, there) = (span(0), span(1));
@@ -285,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_so_many_is_followed_and_none_without_a_collector() {
+    fn traces_are_sampled_at_the_set_rate_and_only_with_a_collector() {
         let settings = crate::config::Sources::default().load().unwrap();
         assert!(!Spans::new(&settings.config()).draw());
         let flags = ["--trace-collector", "127.0.0.1:1", "--trace-one-in", "10"]
@@ -304,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_collector_gets_them_in_one_document() {
+    async fn queued_traces_are_exported_in_one_request() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (server, address) = (server(), listener.local_addr().unwrap().to_string());
         (0..3).for_each(|_| server.spans.take(followed()));

@@ -1,6 +1,6 @@
-//! Spikes: what took at least `latency-monitor-threshold`, by the kind of thing it was, as LATENCY shows it.
+//! The latency monitor: records events that took at least `latency-monitor-threshold`, for `LATENCY`.
 //!
-//! As in Redis the largest of a second stands for it, and the latest 160 of each event are kept.
+//! As in Redis, each event keeps its latest 160 samples, and a sample is the maximum within one second.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,13 +14,13 @@ use crate::commands::Spec;
 use crate::commands::core::facts::LatencyEvent;
 use crate::commands::core::spec::Flags;
 
-/// Samples that are kept of an event.
+/// The number of samples kept per event.
 const KEPT: usize = 160;
 
 /// The latency spikes of each event.
 #[derive(Debug, Default)]
 pub struct Spikes {
-    /// In milliseconds; 0: nothing is noted.
+    /// In milliseconds; 0 disables the monitor.
     threshold: AtomicU64,
     events: Mutex<BTreeMap<&'static str, Event>>,
 }
@@ -33,7 +33,7 @@ struct Event {
 }
 
 impl Spikes {
-    /// Notes what takes at least so long from now on, in milliseconds; 0: nothing.
+    /// Sets the minimum duration that is recorded; 0 disables the monitor.
     pub fn set_threshold(&self, ms: u64) {
         self.threshold.store(ms, Ordering::Relaxed);
     }
@@ -76,7 +76,7 @@ impl Spikes {
         }
     }
 
-    /// Every event that there was, in the order of their names.
+    /// Returns all recorded events, sorted by name.
     pub fn events(&self) -> Vec<LatencyEvent> {
         let events = self.events.lock();
         let shown = |(name, event): (&&'static str, &Event)| LatencyEvent {
@@ -87,7 +87,7 @@ impl Spikes {
         events.iter().map(shown).collect()
     }
 
-    /// Forgets these events, or all if none is named; answers how many there were.
+    /// Removes the named events, or all if `names` is empty. Returns the number removed.
     pub fn reset(&self, names: &[Bytes]) -> usize {
         let mut events = self.events.lock();
         let before = events.len();
@@ -107,7 +107,7 @@ mod tests {
     use crate::commands::find;
 
     #[test]
-    fn nothing_is_noted_below_the_threshold_or_without_one() {
+    fn no_spike_is_recorded_below_the_threshold_or_when_disabled() {
         let spikes = Spikes::default();
         spikes.note("command", Duration::from_secs(9));
         spikes.set_threshold(100);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_of_a_second_stands_for_it_and_old_ones_go() {
+    fn each_second_keeps_its_maximum_and_old_samples_are_dropped() {
         let spikes = Spikes::default();
         for (at, ms) in [(1, 900), (2, 5), (2, 7), (2, 6)] {
             spikes.keep("command", at, ms);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_forgets_what_it_names_or_everything() {
+    fn reset_removes_the_named_events_or_all() {
         let spikes = Spikes::default();
         ["a", "b", "c"]
             .into_iter()

@@ -1,7 +1,6 @@
-//! What was done, counted where it happens: per command calls, time and failures; bytes and connections.
+//! Server statistics: calls, time and failures per command, and counts of bytes and connections.
 //!
-//! Plain atomics, one for each thread that counts, found by the address of the command's declaration; INFO, LATENCY and
-//! /metrics add them up.
+//! Counters are per-thread atomics, indexed by command. `INFO`, `LATENCY` and /metrics sum them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,13 +12,13 @@ use crate::commands::{Spec, everything, place};
 use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
 use crate::resp::Reply;
 
-/// Codes of errors that are told apart everywhere. Scripts may make up others.
+/// The error codes that always have their own counter. Scripts can return arbitrary other codes.
 const CODES: &str = "BUSY BUSYGROUP BUSYKEY CROSSSLOT DENIED ERR EXECABORT INVALIDOBJ LOADING MISCONF MOVED NOAUTH \
     NOGROUP NOPERM NOPROTO NOREPLICAS NOSCRIPT NOTBUSY OOM READONLY TRYAGAIN UNAVAILABLE UNBLOCKED \
     UNKILLABLE UNKNOWN WRONGPASS WRONGTYPE";
-/// Stands for all others.
+/// The name under which all remaining error codes are counted.
 const OTHER: &str = "other";
-/// Codes that INFO tells apart, as Redis does whatever they are, and how long one may be.
+/// The maximum number of arbitrary error codes that `INFO` counts separately, as in Redis.
 const MOST_CODES: usize = 128;
 const CODE_BYTES: usize = 64;
 
@@ -28,32 +27,29 @@ const CODE_BYTES: usize = 64;
 pub struct Sum(AtomicU64);
 
 impl Sum {
-    /// Adds `n`.
     pub fn add(&self, n: u64) {
         if COUNTS_ANYTHING {
             self.0.fetch_add(n, Ordering::Relaxed);
         }
     }
 
-    /// The sum so far.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Back to 0.
     pub fn reset(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 }
 
-/// One command's share.
+/// The statistics of one command.
 #[derive(Debug, Default)]
 pub struct CommandStats {
     /// Calls that ran.
     pub calls: Sum,
-    /// Time they took, in microseconds.
+    /// The total duration of the calls, in microseconds.
     pub usec: Sum,
-    /// Calls that ran and answered an error.
+    /// Calls that ran and returned an error.
     pub failed: Sum,
     /// Calls that were refused before they ran.
     pub rejected: Sum,
@@ -66,11 +62,11 @@ pub struct CommandStats {
 pub struct Stats {
     specs: Vec<&'static Spec>,
     counts: Lanes<ThreadCounts>,
-    /// Error replies, by their code; beyond so many codes those that are not ours under one.
+    /// Counts of error replies by code. Beyond [`MOST_CODES`], unknown codes share one counter.
     errors: dashmap::DashMap<String, u64>,
 }
 
-/// What one thread has counted.
+/// The counters of one thread.
 #[derive(Debug)]
 pub struct ThreadCounts {
     commands: Box<[CommandStats]>,
@@ -90,7 +86,7 @@ pub struct ThreadCounts {
     pub hits: Sum,
     /// Keys that a command asked for and did not find.
     pub misses: Sum,
-    /// Requests that named no command.
+    /// Requests with an unknown command.
     pub unknown_commands: Sum,
 }
 
@@ -120,7 +116,6 @@ impl CommandStats {
 }
 
 impl Stats {
-    /// Nothing counted yet.
     #[expect(
         clippy::new_without_default,
         reason = "it is built from the command tables, which is worth saying"
@@ -134,12 +129,12 @@ impl Stats {
         }
     }
 
-    /// Where this thread counts.
+    /// Returns the calling thread's counters.
     pub fn here(&self) -> &ThreadCounts {
         self.counts.mine()
     }
 
-    /// What all threads have counted of something.
+    /// Sums one counter over all threads.
     pub fn total(&self, what: impl Fn(&ThreadCounts) -> &Sum) -> u64 {
         self.counts.all().map(|counts| what(counts).get()).sum()
     }
@@ -160,8 +155,7 @@ impl Stats {
         stats.buckets[bucket_of(micros)].add(1);
     }
 
-    /// Counts the keys that a read found, as far as its reply tells: values there and not there. What answers a number
-    /// (EXISTS, STRLEN) tells nothing.
+    /// Counts keyspace hits and misses from the reply of a read. Integer replies (`EXISTS`, `STRLEN`) are not counted.
     pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
         if !matches!(spec.run, Handler::Read(_)) {
             return;
@@ -222,7 +216,7 @@ impl Stats {
         known
     }
 
-    /// Every command with what is counted of it.
+    /// Returns each command with its statistics, summed over all threads.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, CommandStats)> {
         self.specs.iter().enumerate().map(|(at, spec)| {
             let all = CommandStats::default();
@@ -248,7 +242,7 @@ impl Stats {
             .sum()
     }
 
-    /// Starts again (CONFIG RESETSTAT).
+    /// Resets all statistics, for `CONFIG RESETSTAT`.
     pub fn reset(&self) {
         for counts in self.counts.all() {
             counts

@@ -1,5 +1,5 @@
-//! A whole cluster at a moment, as its nodes describe themselves and each other: what `redynamo status`, `top` and `doctor`
-//! show, and `DYNAMO.STATUS`. The command line asks every node as a client, a node asks the others as a peer.
+//! A snapshot of the reports of all nodes, for `redynamo status`, `top`, `doctor` and `DYNAMO.STATUS`. The command line queries
+//! every node as a client; a node queries the others as a peer.
 
 pub mod doctor;
 pub mod status;
@@ -20,21 +20,19 @@ use crate::resp::Reply;
 use crate::resp::parts::{field, int, items, text};
 use crate::server::{Server, operate};
 
-/// A cluster at a moment.
+/// A snapshot of the state of all nodes.
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// When it was asked.
+    /// When the snapshot was taken.
     pub at: Instant,
     /// Every member, by its name.
     pub nodes: Vec<SurveyedNode>,
 }
 
-/// A member: as the node that was asked first knows it, and as it says itself.
+/// A member as the first queried node sees it, together with its own report.
 #[derive(Debug, Clone)]
 pub struct SurveyedNode {
-    /// Its id.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// `host:port` for clients.
     pub address: String,
@@ -42,11 +40,11 @@ pub struct SurveyedNode {
     pub tls_address: String,
     /// The node's failure zone.
     pub zone: String,
-    /// Its share of the data against those of others.
+    /// The node's relative share of the data.
     pub weight: i64,
-    /// Partitions that it owns.
+    /// The number of partitions that the node owns.
     pub owned: i64,
-    /// What the node that was asked first believes of it: `live`, `suspect`, `cut`, `dead`, `away`.
+    /// The node's state according to the first queried node: `live`, `suspect`, `cut`, `dead` or `away`.
     pub opinion: String,
     /// The node's own report, or why it is missing.
     pub own: Result<Own, NoReport>,
@@ -55,35 +53,33 @@ pub struct SurveyedNode {
 /// Why a member has given no report.
 #[derive(Debug, Clone)]
 pub enum NoReport {
-    /// It does not answer.
+    /// The node does not respond.
     Silent(String),
-    /// It reads its data, or tries to join.
+    /// The node is loading its data or joining the cluster.
     Starting(String),
-    /// It refuses the login or a command.
+    /// The node rejected the login or a command.
     Denied(String),
 }
 
-/// What a node says of itself.
+/// A node's report about itself.
 #[derive(Debug, Clone, Default)]
 pub struct Own {
     /// Every line of INFO.
     pub info: BTreeMap<String, String>,
     /// The feature bits that it announces.
     pub features: u64,
-    /// Its settings.
     pub settings: BTreeMap<String, String>,
-    /// The others, as it sees them.
+    /// The node's view of its peers.
     pub peers: Vec<Peer>,
-    /// Keys that its clients use most, with commands a second.
+    /// The hottest keys, with their commands per second.
     pub hot_keys: Vec<(String, f64)>,
 }
 
 /// A node as another one sees it.
 #[derive(Debug, Clone, Default)]
 pub struct Peer {
-    /// Its name.
     pub name: String,
-    /// It answers.
+    /// Whether the peer is reachable.
     pub live: bool,
     /// By how many milliseconds its clock is ahead.
     pub ahead_ms: Option<i64>,
@@ -95,7 +91,7 @@ impl Survey {
         self.nodes.iter().filter(|node| node.owned > 0)
     }
 
-    /// Those that answered, with what they said.
+    /// Returns the nodes that responded, with their reports.
     pub fn answered(&self) -> impl Iterator<Item = (&SurveyedNode, &Own)> {
         self.nodes
             .iter()
@@ -104,7 +100,7 @@ impl Survey {
 }
 
 impl SurveyedNode {
-    /// A member as `DYNAMO.NODES` tells of it. What it says itself is to be asked.
+    /// Parses an entry of `DYNAMO.NODES`. The member's own report is left empty.
     pub fn of(reply: &Reply) -> SurveyedNode {
         let said = |name| text(field(reply, name));
         let number = |name| int(field(reply, name)).unwrap_or(0);
@@ -128,7 +124,7 @@ impl SurveyedNode {
 }
 
 impl Own {
-    /// What a node answers to `INFO everything`, `CONFIG GET` and `DYNAMO.NODES`.
+    /// Builds a report from the replies to `INFO everything`, `CONFIG GET` and `DYNAMO.NODES`.
     pub fn of(info: &Reply, settings: &Reply, members: &Reply) -> Own {
         let pair = |line: &str| {
             line.split_once(':')
@@ -160,7 +156,7 @@ impl Own {
         }
     }
 
-    /// The node's version. The release 0.2.0 calls itself 0.1.0, and differs from that one by its features.
+    /// Returns the node's version. Release 0.2.0 reports itself as 0.1.0, and is recognized by its feature bits.
     pub fn version(&self) -> &str {
         match self.text("redynamo_version") {
             "0.1.0" if is_supported(self.features) => "0.2.0",
@@ -191,13 +187,13 @@ impl Own {
         self.is("caught_up") || self.is("ready")
     }
 
-    /// Whether INFO says 1.
+    /// Returns whether the `INFO` field `name` is 1.
     pub fn is(&self, name: &str) -> bool {
         self.text(name) == "1"
     }
 }
 
-/// The three answers of which [`Own::of`] is made. Of its settings a node tells others only what doctors compare.
+/// Returns the three replies that [`Own::of`] parses. Peers receive only the settings that `doctor` compares.
 impl Describes for Server {
     fn describe(&self) -> Reply {
         let compared: Vec<Bytes> = doctor::ALIKE
@@ -225,7 +221,7 @@ impl Server {
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
     }
 
-    /// The screen of `redynamo status`, line by line.
+    /// Replies with the output of `redynamo status`, as an array of lines.
     pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> Started {
         let (server, node) = (self.clone(), node.clone());
         Started::Later(Box::pin(async move {

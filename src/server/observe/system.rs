@@ -1,7 +1,6 @@
-//! What the kernel and the allocator say of this process and its machine.
+//! Process and machine statistics from the kernel and the allocator.
 //!
-//! Read from `/proc` as text, so no foreign calls are needed; where there is no `/proc`, or it says something else, a
-//! number is 0. Deliberately absent: anything that the node counts itself.
+//! Kernel values are parsed from `/proc`, which avoids FFI. A missing or malformed value is 0.
 
 use std::fs;
 use std::path::Path;
@@ -16,12 +15,10 @@ use crate::commands::core::facts::{CpuFacts, MemoryFacts};
 const AT_PAGESZ: u64 = 6;
 const AT_CLKTCK: u64 = 17;
 
-/// What the process used and holds.
+/// The resource usage of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Process {
-    /// Processor time.
     pub system_us: u64,
-    /// Processor time.
     pub user_us: u64,
     /// Resident memory, in bytes.
     pub resident: u64,
@@ -36,7 +33,6 @@ pub struct Process {
 }
 
 impl Process {
-    /// This process now.
     pub fn read() -> Process {
         let page = auxiliary(AT_PAGESZ, 4096);
         let tick_us = 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1);
@@ -76,16 +72,16 @@ pub fn total_memory() -> u64 {
     machine.into_iter().chain(group).min().unwrap_or(0)
 }
 
-/// The tightest limit of memory among the control groups that `groups`, the text of `/proc/self/cgroup`, names, and those
-/// above them, which bind as well. They are mounted at `root`. See cgroups(7).
+/// Returns the lowest memory limit of the cgroups in `groups` (the text of `/proc/self/cgroup`) and their ancestors, mounted at
+/// `root`. See cgroups(7).
 fn group_memory(root: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let (kinds, group) = line
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(':'))
             .unwrap_or_default();
-        // The second version has one tree for everything, the first one for each kind of limit. A container that sees
-        // only its own group has it at the root, whatever its name is outside.
+        // cgroup v2 has one hierarchy, and v1 has one per controller. A container that sees only its own group has it at the
+        // root, whatever its name is outside.
         let (tree, names): (&str, &[&str]) = match kinds {
             "" => ("", &["memory.max", "memory.high"]),
             kinds if kinds.split(',').any(|kind| kind == "memory") => {
@@ -144,12 +140,12 @@ pub fn wall() -> std::time::Duration {
 
 /// Bytes that the program has allocated.
 pub fn allocated() -> u64 {
-    // Statistics are as old as the last epoch.
+    // jemalloc refreshes its statistics only when its epoch advances.
     let _ = epoch::advance();
     stats::allocated::read().unwrap_or_default() as u64
 }
 
-/// What the allocator says, without what only the node knows (peak, start, limit, clients, rows).
+/// Returns the allocator's statistics. The caller fills in the other fields (peak, startup, limit, clients, dataset).
 pub fn allocator() -> MemoryFacts {
     let used = allocated();
     MemoryFacts {
@@ -161,7 +157,7 @@ pub fn allocator() -> MemoryFacts {
     }
 }
 
-/// The allocator's statistics for people.
+/// Formats the allocator's statistics as text.
 pub fn allocator_report() -> String {
     let facts = allocator();
     let more = [
@@ -183,7 +179,7 @@ pub fn allocator_report() -> String {
     report
 }
 
-/// Has the allocator give back pages that nothing lies in: a decay time of 0 purges at once, the old one is set again.
+/// Makes jemalloc return unused pages to the system, by setting the decay time to 0 and restoring it.
 pub fn purge() {
     for arena in 0..arenas::narenas::read().unwrap_or_default() {
         for kind in ["dirty", "muzzy"] {
@@ -202,7 +198,7 @@ fn allocator_name() -> String {
     format!("jemalloc-{}", version.split('-').next().unwrap_or(version))
 }
 
-/// A file's text; nothing where it cannot be read.
+/// Reads a file, or returns an empty string on failure.
 fn text(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
@@ -211,7 +207,8 @@ fn number(word: &str) -> u64 {
     word.parse().unwrap_or_default()
 }
 
-/// User time, system time and start time in ticks: fields 14, 15 and 22, counted behind the name, which may hold anything.
+/// Returns user, system and start time in ticks (fields 14, 15 and 22). Parsing starts after the process name, which may contain
+/// any character.
 fn stat_fields(stat: &str) -> [u64; 3] {
     let fields: Vec<&str> = stat
         .rsplit_once(')')
@@ -237,7 +234,7 @@ fn meminfo(text: &str) -> u64 {
     kilobytes.saturating_mul(1024)
 }
 
-/// A value that the kernel gave the process at its start.
+/// Reads an entry of the auxiliary vector, or returns `otherwise`.
 fn auxiliary(wanted: u64, otherwise: u64) -> u64 {
     const WORD: usize = size_of::<usize>();
     let raw = fs::read("/proc/self/auxv").unwrap_or_default();
@@ -266,14 +263,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_a_name_with_brackets_and_blanks() {
+    fn proc_stat_is_parsed_despite_parentheses_and_spaces_in_the_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 100 0 0 0 11 12 0 0 20 0 9 0 345 1000 200";
         assert_eq!(stat_fields(stat), [11, 12, 345]);
         assert_eq!(stat_fields("garbage"), [0, 0, 0]);
     }
 
     #[test]
-    fn limits_and_memory_are_read_and_odd_texts_count_as_nothing() {
+    fn proc_limits_and_meminfo_are_parsed_and_malformed_text_gives_zero() {
         assert_eq!(
             max_fds("Limit Soft Hard\nMax open files            1024    4096    files\n"),
             1024
@@ -286,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_limit_of_the_own_control_group_and_those_above_it_counts() {
+    fn the_lowest_memory_limit_of_a_cgroup_and_its_ancestors_applies() {
         let root = tempfile::tempdir().unwrap();
         let limit = |file: &str, text: &str| {
             let file = root.path().join(file);
@@ -326,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_allocator_answers_and_can_be_asked_to_purge() {
+    fn the_allocator_reports_statistics_and_purge_restores_its_decay_time() {
         let facts = allocator();
         assert!(facts.used > 0 && facts.active >= facts.used);
         assert!(

@@ -1,5 +1,5 @@
-//! Backups in an S3-compatible bucket. Objects go up in parts and come down in ranges, so only one piece is in memory
-//! and a broken connection repeats only that piece.
+//! Backups in an S3-compatible bucket. Objects are uploaded in parts and downloaded in ranges, so only one piece is in memory and
+//! only that piece is retried after a connection error.
 
 use std::fmt;
 use std::io::{self, Cursor, Read, Write};
@@ -9,10 +9,10 @@ use super::s3::Client;
 use super::{Location, Upload};
 use crate::config::BucketConfig;
 
-/// S3's limit for one upload.
+/// S3's maximum number of parts in a multipart upload.
 const MAX_PARTS: u16 = 10_000;
 
-/// A prefix in a bucket.
+/// A backup location under a key prefix in an S3 bucket.
 pub struct Bucket {
     client: Arc<Client>,
     config: BucketConfig,

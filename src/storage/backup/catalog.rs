@@ -1,4 +1,4 @@
-//! Which backups a location holds, and their manifests.
+//! The catalog of backups and their manifests.
 //!
 //! A node writes its manifest last, after it has verified its data file. Nodes need no other coordination: the manifests
 //! say which nodes should have taken part and which have.
@@ -14,48 +14,46 @@ use super::{FileSummary, Location};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 
-/// The end of a data file's name.
+/// The file name suffix of data files.
 pub const DATA: &str = ".backup";
 const MANIFEST: &str = ".json";
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const SCHEDULED: &str = "auto-";
 
-/// One node's verified part of a backup.
+/// Describes one node's verified data file in a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
-    /// The node's cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
-    /// All nodes that owned data at the time.
+    /// All nodes that owned data when the backup was taken.
     pub owners: Vec<NodeId>,
-    /// Their names. Manifests of 0.2.0 lack this field and the next three.
+    /// The owners' names. Manifests from 0.2.0 lack this field and the next three.
     pub names: BTreeMap<NodeId, String>,
-    /// The owners that did not answer when the node began.
+    /// The owners that were unreachable when this node started the backup.
     pub absent: Vec<NodeId>,
     /// Whether the backup's name was used before, so that files of absent owners are outdated.
     pub name_reused: bool,
-    /// The `backup-keep` in force, for a scheduled backup.
+    /// For a scheduled backup: the value of `backup-keep` when it was taken.
     pub keep: Option<usize>,
-    /// On how many nodes an acknowledged write was, at least.
+    /// The minimum number of nodes that held each acknowledged write.
     pub write_quorum: u64,
-    /// When the node began, in milliseconds since the Unix epoch.
+    /// When the node started the backup, in milliseconds since the Unix epoch.
     pub began_ms: u64,
-    /// The name of its data file.
+    /// The name of the node's data file.
     pub file: String,
-    /// Size and checksum of that file.
+    /// The size and checksum of the data file.
     pub summary: FileSummary,
 }
 
 impl Manifest {
-    /// Stores it, in the place of the node's earlier one.
+    /// Writes the manifest, replacing the node's previous manifest for this backup.
     pub fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let mut upload = location.create(backup, &format!("{}{MANIFEST}", self.node))?;
         upload.write_all(self.encode().as_bytes())?;
         upload.commit()
     }
 
-    /// Removes what the node wrote under this backup's name before.
+    /// Removes the node's older data files under the same backup name.
     pub fn remove_superseded(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let node = self.node.to_string();
         let superseded = |file: &&String| {
@@ -68,7 +66,7 @@ impl Manifest {
             .try_for_each(|file| location.remove(backup, file))
     }
 
-    /// As JSON.
+    /// Encodes the manifest as JSON.
     pub fn encode(&self) -> String {
         let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
         let names: BTreeMap<_, _> = names.collect();
@@ -89,7 +87,7 @@ impl Manifest {
         format!("{fields:#}\n")
     }
 
-    /// Reads what [`Manifest::encode`] wrote.
+    /// Decodes the output of [`Manifest::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Manifest> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
@@ -122,19 +120,18 @@ impl Manifest {
     }
 }
 
-/// What a location holds of one backup.
+/// The files and manifests of one backup at one location.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogEntry {
-    /// The backup's name.
     pub name: String,
-    /// Its data files, with or without a manifest.
+    /// The backup's data files, with or without a manifest.
     pub files: Vec<String>,
     /// The manifests that can be read and whose data file exists.
     pub manifests: Vec<Manifest>,
 }
 
 impl CatalogEntry {
-    /// Looks a backup up. It has no files if it does not exist.
+    /// Looks up a backup. The entry is empty if the backup does not exist.
     pub fn read(location: &dyn Location, name: &str) -> io::Result<CatalogEntry> {
         let mut files = location.files(name)?;
         let mut manifests = Vec::new();
@@ -160,24 +157,23 @@ impl CatalogEntry {
         })
     }
 
-    /// The manifest that was begun last, which knows the latest members.
+    /// Returns the manifest with the latest start time, which has the most recent member list.
     pub fn newest(&self) -> Option<&Manifest> {
         self.manifests
             .iter()
             .max_by_key(|manifest| manifest.began_ms)
     }
 
-    /// Whether a node has a verified file here.
+    /// Returns whether the backup has a verified data file from `node`.
     pub fn has(&self, node: NodeId) -> bool {
         self.manifests.iter().any(|manifest| manifest.node == node)
     }
 
-    /// The manifest of a data file.
     pub fn manifest_of(&self, file: &str) -> Option<&Manifest> {
         self.manifests.iter().find(|manifest| manifest.file == file)
     }
 
-    /// Appends it to a message for a peer.
+    /// Encodes the entry for a peer message.
     pub fn put(&self, out: &mut impl BufMut) {
         put_bytes(out, self.name.as_bytes());
         put_varint(out, self.files.len() as u64);
@@ -190,7 +186,7 @@ impl CatalogEntry {
         }
     }
 
-    /// Reads what [`CatalogEntry::put`] wrote.
+    /// Decodes the output of [`CatalogEntry::put`].
     pub fn decode(reader: &mut Reader) -> Decoded<CatalogEntry> {
         let name = reader.text()?;
         let files = (0..reader.count()?)
@@ -207,19 +203,19 @@ impl CatalogEntry {
     }
 }
 
-/// The name that all nodes give the backup that is due at `second`. Names sort by time, and clusters that share a
-/// location do not share names.
+/// Returns the name of the backup scheduled at `second`, which is the same on all nodes. Names sort by time and are unique to the
+/// cluster.
 pub fn scheduled_name(cluster: ClusterId, second: u64) -> String {
     let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
     format!("{SCHEDULED}{}-{cluster}", time.strftime("%Y%m%dT%H%M%SZ"))
 }
 
-/// Whether the schedule of `cluster` gave this name.
+/// Returns whether `name` is that of a scheduled backup of `cluster`.
 pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
     name.starts_with(SCHEDULED) && name.ends_with(&format!("Z-{cluster}"))
 }
 
-/// The names of the cluster's scheduled backups, newest first.
+/// Lists the cluster's scheduled backups, newest first.
 pub fn scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
     names.retain(|name| is_scheduled(cluster, name));
@@ -266,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn manual_backups_and_those_of_other_clusters_are_not_scheduled_ones() {
+    fn scheduled_backup_list_excludes_manual_backups_and_other_clusters() {
         let dir = tempfile::tempdir().unwrap();
         let location = BackupDirectory::new(dir.path().to_owned());
         let of_day = |day: u64| scheduled_name(CLUSTER, day * 86_400);
@@ -288,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_reads_back_and_a_changed_one_never_reads_as_the_original() {
+    fn manifest_round_trips_and_a_corrupt_one_never_decodes_to_the_original() {
         let text = manifest(1).encode().into_bytes();
         assert_eq!(Manifest::decode(&text), Some(manifest(1)));
         for at in 0..text.len() - 1 {

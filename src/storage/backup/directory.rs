@@ -10,7 +10,6 @@ use super::super::capacity::DiskCapacity;
 use super::super::format::sync_dir;
 use super::{Location, Upload};
 
-/// A directory of backups.
 #[derive(Debug, Clone)]
 pub struct BackupDirectory {
     root: PathBuf,
@@ -18,7 +17,7 @@ pub struct BackupDirectory {
 }
 
 impl BackupDirectory {
-    /// The directory at `root`, which is made with its first file.
+    /// Uses the directory `root`, which is created when the first file is written.
     pub fn new(root: PathBuf) -> BackupDirectory {
         BackupDirectory { root, reserve: 0 }
     }
@@ -89,7 +88,7 @@ impl Location for BackupDirectory {
         {
             return Err(error);
         }
-        // Fails for as long as other files are left.
+        // Removing the directory fails harmlessly while it contains other files.
         let _ = fs::remove_dir(directory);
         Ok(())
     }
@@ -143,7 +142,7 @@ impl Upload for NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        // After a commit nothing has this name.
+        // After a commit the temporary file does not exist, so this removes nothing.
         let _ = self.directory.remove(&self.backup, &self.temporary);
     }
 }

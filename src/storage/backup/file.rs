@@ -1,12 +1,12 @@
-//! Files of backups: frames of bytes behind each other, each with its checksum, and a last one that says how many there
-//! are. Nothing lies under a file's own name until all of it is written and synced, so a backup is whole or is none.
+//! The backup file format: a sequence of checksummed frames, and a trailer with the frame count. A file receives its final name
+//! only after it is fully written and synced.
 //!
 //! ```text
 //! magic · { length (4 bytes) · xxh3 of the bytes (8) · bytes }* · { 0 · number of frames }
 //! ```
 //!
-//! In format 2 the bytes of a frame are its original length and an LZ4 block. Each is compressed by itself, so that a peer
-//! can read on from any frame.
+//! In format 2, a frame holds its uncompressed length and an LZ4 block. Frames are compressed independently, so that a peer can
+//! resume reading at any frame.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -26,7 +26,7 @@ const MAGIC_BYTES: usize = 18;
 pub enum BackupFormat {
     /// Format 1, which all releases read.
     Plain,
-    /// Format 2.
+    /// Format 2: each frame is compressed with LZ4.
     Compressed,
 }
 
@@ -50,7 +50,7 @@ impl BackupFormat {
             return Some(stored);
         }
         let (len, block) = lz4::uncompressed_size(&stored).ok()?;
-        // A byte of LZ4 stands for 255 at most, so a wrong length cannot take much memory.
+        // LZ4 expands data by at most 255 times. This check keeps a corrupt length from causing a large allocation.
         if len > MAX_FRAME_BYTES.min(block.len().saturating_mul(255)) {
             return None;
         }
@@ -60,18 +60,17 @@ impl BackupFormat {
     }
 }
 
-/// Longest frame: what is longer was never written by [`BackupWriter`], and no memory is taken for it.
+/// The maximum frame size. [`BackupWriter`] never exceeds it, and readers reject longer frames before allocating.
 const MAX_FRAME_BYTES: usize = 1 << 30;
 
-/// Bytes of a frame's length and checksum, and of the end of a file.
+/// The size of a frame header (length and checksum), and of the file trailer.
 const HEADER_BYTES: u64 = 12;
 
-/// Identifies the contents of a whole file. Unlike the checksums of frames it also shows frames that changed places.
+/// The size and checksum of a whole file. Unlike the frame checksums, it also detects reordered frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileSummary {
-    /// The file's size.
     pub bytes: u64,
-    /// The checksums of its frames, chained.
+    /// A hash chained over the checksums of all frames.
     pub checksum: u64,
 }
 
@@ -91,7 +90,6 @@ impl FileSummary {
     }
 }
 
-/// A backup that is being written.
 pub struct BackupWriter {
     file: Box<dyn Upload>,
     format: BackupFormat,
@@ -100,7 +98,7 @@ pub struct BackupWriter {
 }
 
 impl BackupWriter {
-    /// Begins a backup in an empty file.
+    /// Writes the backup header to an empty file.
     pub fn new(mut file: Box<dyn Upload>, format: BackupFormat) -> io::Result<BackupWriter> {
         file.write_all(format.magic())?;
         Ok(BackupWriter {
@@ -111,7 +109,7 @@ impl BackupWriter {
         })
     }
 
-    /// Appends a frame; an empty one says nothing and is left out.
+    /// Appends a frame. Empty frames are skipped.
     pub fn put(&mut self, frame: &[u8]) -> io::Result<()> {
         if frame.is_empty() {
             return Ok(());
@@ -135,7 +133,7 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Ends the file and commits it.
+    /// Writes the trailer and commits the file.
     pub fn finish(mut self) -> io::Result<FileSummary> {
         self.header(0, self.frames)?;
         self.file.commit()?;
@@ -148,16 +146,15 @@ impl BackupWriter {
     }
 }
 
-/// Where a frame begins.
+/// The position of a frame in a backup file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FramePosition {
-    /// Bytes before it; 0 before the first.
+    /// The byte offset of the frame; 0 denotes the first frame.
     pub at: u64,
-    /// Frames before it.
+    /// The number of preceding frames.
     pub frames: u64,
 }
 
-/// A backup that is being read.
 pub struct BackupReader {
     file: Box<dyn Read + Send>,
     format: BackupFormat,
@@ -182,7 +179,7 @@ impl BackupReader {
         Self::resume(path, FramePosition::default())
     }
 
-    /// Opens a backup on the disk to read on from a place.
+    /// Opens a backup file and positions the reader at `place`.
     pub fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
         let mut file = File::open(path)?;
         let (format, first) = read_magic(&mut file)?;
@@ -196,7 +193,7 @@ impl BackupReader {
         })
     }
 
-    /// The last frame of a backup on the disk. It skips the contents of the others.
+    /// Reads the last frame of a backup file, seeking past the others.
     pub fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
         let mut file = File::open(path)?;
         let (_, mut next) = read_magic(&mut file)?;
@@ -210,17 +207,17 @@ impl BackupReader {
         Self::resume(path, last)?.read()
     }
 
-    /// The summary of the frames that this reader has read.
+    /// Returns the size and checksum of the frames read so far.
     pub fn summary(&self) -> FileSummary {
         self.summary
     }
 
-    /// Where the next frame begins.
+    /// Returns the position of the next frame.
     pub fn place(&self) -> FramePosition {
         self.place
     }
 
-    /// The next frame; none behind the last.
+    /// Reads the next frame; `None` at the end of the file.
     pub fn read(&mut self) -> io::Result<Option<Bytes>> {
         let len = u32::from_be_bytes(read_array(&mut self.file)?) as usize;
         let sum = u64::from_be_bytes(read_array(&mut self.file)?);
@@ -235,7 +232,7 @@ impl BackupReader {
             return Err(damage("a frame is longer than any"));
         }
         let mut frame = Vec::new();
-        // Grows with what is there: a damaged length takes no memory.
+        // Grow the buffer while reading, so that a corrupt length cannot cause a large allocation.
         if self
             .file
             .by_ref()
@@ -261,7 +258,7 @@ impl BackupReader {
     }
 }
 
-/// The file's format, and where its first frame begins.
+/// Reads the header. Returns the file's format and the position of its first frame.
 fn read_magic(file: &mut impl Read) -> io::Result<(BackupFormat, FramePosition)> {
     let magic = read_array::<MAGIC_BYTES>(file)?;
     let format = [BackupFormat::Plain, BackupFormat::Compressed]
@@ -285,7 +282,7 @@ fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
     }
 }
 
-/// The error for a file whose contents are wrong, as opposed to one that cannot be reached.
+/// Creates the error for a corrupt file, as opposed to an inaccessible one.
 pub fn damage(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -319,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_in_order_and_the_file_has_its_name_when_it_is_whole() {
+    fn backup_file_appears_only_when_finished_and_preserves_frame_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nightly").join("a.backup");
         let mut writer = create(dir.path());
@@ -333,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_anywhere_is_seen() {
+    fn backup_corruption_or_truncation_at_any_byte_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nightly/a.backup");
         let swapped = write(dir.path(), &[b"two", b"one"]);

@@ -1,4 +1,4 @@
-//! Requests to an S3-compatible service: signed by `rusty-s3`, sent by `ureq`, and retried while that may help.
+//! Requests to an S3-compatible service: signed by `rusty-s3`, sent by `ureq`, and retried after transient errors.
 //!
 //! A signed URL grants access, and some services quote the request in their errors. So errors carry no URL, and of a
 //! response only its status and error code.
@@ -96,7 +96,7 @@ impl S3Error {
             || self.has_code("BadDigest")
     }
 
-    /// Some services forget an expired temporary key, and then call it invalid.
+    /// Returns whether the error may mean that the credentials expired. Some services report an expired temporary key as invalid.
     fn may_be_expiry(&self) -> bool {
         [
             "ExpiredToken",
@@ -164,7 +164,7 @@ impl Client {
         })
     }
 
-    /// Lists what lies directly below `prefix`.
+    /// Lists the keys and prefixes directly below `prefix`.
     pub(super) fn list(&self, prefix: &str) -> Result<BucketListing> {
         let (mut all, mut tokens) = (BucketListing::default(), Vec::<String>::new());
         loop {
@@ -190,7 +190,7 @@ impl Client {
         }
     }
 
-    /// Some bytes of an object from `offset` on, and the offset of the rest if there is any.
+    /// Fetches one range of an object, starting at `offset`. Also returns the next offset if more data may follow.
     pub(super) fn get(&self, key: &str, offset: u64) -> Result<(Vec<u8>, Option<u64>)> {
         let range = format!("bytes={offset}-{}", offset + RANGE_BYTES - 1);
         let response = self.send(&[], &|credentials| {
@@ -339,7 +339,7 @@ fn signed<'a, A: S3Action<'a>>(action: A) -> Builder {
         .uri(action.sign(S3_REQUEST_TIMEOUT).as_str())
 }
 
-/// A bucket with Object Lock requires a checksum. More services know `Content-MD5` than the newer headers.
+/// Signs a request with a body checksum, which Object Lock requires. More services support `Content-MD5` than the newer headers.
 fn with_checksum<'a>(mut action: impl S3Action<'a>, body: &[u8]) -> Builder {
     let checksum = BASE64_STANDARD.encode(Md5::digest(body));
     action.headers_mut().insert("content-md5", checksum.clone());

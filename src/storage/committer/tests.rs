@@ -1,5 +1,4 @@
-//! The committer over a store in memory: what is written together, which waiter is woken when, and
-//! what a failed write does.
+//! Tests of the committer over an in-memory store: batching, waking of waiters, and write failures.
 
 use std::future::Future;
 use std::pin::pin;
@@ -43,7 +42,7 @@ fn poll<F: Future>(future: std::pin::Pin<&mut F>, count: &Arc<Count>) -> Poll<F:
     future.poll(&mut Context::from_waker(&Waker::from(count.clone())))
 }
 
-/// A store in memory that does something else first when it is written to, and that may say that it is not ready.
+/// An in-memory store that runs a hook before each write and can report that it is not ready.
 struct Gated {
     rows: MemoryStore,
     before: Box<dyn Fn() + Send + Sync>,
@@ -122,7 +121,7 @@ impl Store for Gated {
 }
 
 #[test]
-fn many_submissions_are_one_write() {
+fn queued_submissions_are_committed_in_one_write() {
     let (store, committer) = setup(SyncPolicy::No);
     for i in 0..10 {
         assert_eq!(
@@ -146,7 +145,7 @@ fn many_submissions_are_one_write() {
 }
 
 #[test]
-fn of_several_changes_of_one_row_only_the_last_is_written() {
+fn only_the_last_change_to_a_row_in_a_batch_is_written() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.submit(put("a", "1"), b"").unwrap();
     committer
@@ -167,7 +166,7 @@ fn of_several_changes_of_one_row_only_the_last_is_written() {
 }
 
 #[test]
-fn a_submission_of_nothing_is_done_when_the_one_before_it_is() {
+fn empty_submission_returns_the_previous_ticket() {
     let (_, committer) = setup(SyncPolicy::No);
     assert_eq!(committer.submit([], b""), Ok(Ticket(0)));
     committer.submit(put("a", "1"), b"").unwrap();
@@ -175,7 +174,7 @@ fn a_submission_of_nothing_is_done_when_the_one_before_it_is() {
 }
 
 #[test]
-fn notes_of_a_batch_are_one_row_in_order_of_submission() {
+fn clock_updates_of_a_batch_are_logged_as_one_row_in_submission_order() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.submit(put("a", "1"), b"one,").unwrap();
     committer.submit(put("b", "1"), b"").unwrap();
@@ -192,7 +191,7 @@ fn notes_of_a_batch_are_one_row_in_order_of_submission() {
 }
 
 #[test]
-fn batch_numbers_go_on_after_a_restart_even_when_all_notes_are_dropped() {
+fn batch_numbers_continue_after_a_restart_with_an_empty_clock_log() {
     let (store, committer) = setup(SyncPolicy::No);
     for _ in 0..3 {
         committer.submit([], b"n").unwrap();
@@ -213,7 +212,7 @@ fn batch_numbers_go_on_after_a_restart_even_when_all_notes_are_dropped() {
 }
 
 #[test]
-fn a_checkpoint_drops_the_notes_before_it_and_no_others() {
+fn checkpoint_deletes_only_earlier_clock_log_records() {
     let (store, committer) = setup(SyncPolicy::No);
     for i in 0..5 {
         committer.submit([], i.to_string().as_bytes()).unwrap();
@@ -229,9 +228,10 @@ fn a_checkpoint_drops_the_notes_before_it_and_no_others() {
     assert_eq!(logged(&*store), expected);
 }
 
-/// A minute at full load leaves a million notes, and a batch is filled under the lock that every write needs.
+/// A minute at full load produces a million clock log records, and their deletions are queued under the lock that every write
+/// needs.
 #[test]
-fn a_checkpoint_of_very_many_notes_holds_nobody_up_and_drops_all_of_them_in_the_end() {
+fn checkpoint_truncates_a_long_clock_log_in_bounded_batches() {
     let (store, committer) = setup(SyncPolicy::No);
     for _ in 0..3 * DROPPED_AT_ONCE {
         committer.submit([], b"n").unwrap();
@@ -256,7 +256,7 @@ fn a_checkpoint_of_very_many_notes_holds_nobody_up_and_drops_all_of_them_in_the_
 }
 
 #[test]
-fn a_checkpoint_cannot_drop_notes_that_are_not_written_yet() {
+fn checkpoint_keeps_clock_log_records_that_are_still_queued() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.submit([], b"queued").unwrap();
     committer.checkpoint([], u64::MAX).unwrap();
@@ -265,7 +265,7 @@ fn a_checkpoint_cannot_drop_notes_that_are_not_written_yet() {
 }
 
 #[test]
-fn waiters_are_woken_when_their_ticket_is_done_and_not_before() {
+fn waiter_is_woken_only_when_its_submission_commits() {
     let (_, committer) = setup(SyncPolicy::No);
     let first = committer.submit(put("a", "1"), b"").unwrap();
     let count = Arc::new(Count::default());
@@ -291,7 +291,7 @@ fn waiters_are_woken_when_their_ticket_is_done_and_not_before() {
 }
 
 #[test]
-fn a_ticket_that_is_done_needs_no_waiting() {
+fn waiting_for_a_committed_ticket_returns_immediately() {
     let (_, committer) = setup(SyncPolicy::No);
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     committer.commit_pending();
@@ -302,7 +302,7 @@ fn a_ticket_that_is_done_needs_no_waiting() {
 }
 
 #[test]
-fn policies_differ_in_what_a_power_cut_leaves() {
+fn only_sync_policy_always_makes_a_commit_survive_an_immediate_power_cut() {
     for (policy, left) in [
         (SyncPolicy::Always, 1),
         (SyncPolicy::EverySec, 0),
@@ -318,7 +318,7 @@ fn policies_differ_in_what_a_power_cut_leaves() {
 }
 
 #[test]
-fn the_policy_can_change_while_running() {
+fn sync_policy_can_change_at_run_time() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.set_policy(SyncPolicy::Always);
     committer.submit(put("a", "1"), b"").unwrap();
@@ -330,7 +330,7 @@ fn the_policy_can_change_while_running() {
 }
 
 #[test]
-fn a_sync_covers_what_was_committed_and_is_done_once() {
+fn sync_covers_committed_writes_and_a_redundant_sync_is_skipped() {
     let (store, committer) = setup(SyncPolicy::EverySec);
     let ticket = committer.submit(put("a", "1"), b"").unwrap();
     let mut wait = pin!(committer.wait_synced(ticket));
@@ -345,7 +345,7 @@ fn a_sync_covers_what_was_committed_and_is_done_once() {
 }
 
 #[test]
-fn after_a_failed_write_everything_fails_at_once_and_for_good() {
+fn failed_write_makes_all_later_submissions_and_syncs_fail() {
     let (store, committer) = setup(SyncPolicy::No);
     let good = committer.submit(put("a", "1"), b"").unwrap();
     committer.commit_pending();
@@ -372,7 +372,7 @@ fn after_a_failed_write_everything_fails_at_once_and_for_good() {
 }
 
 #[test]
-fn a_change_that_no_store_can_hold_fails_alone() {
+fn oversized_key_fails_only_its_own_submission() {
     let (store, committer) = setup(SyncPolicy::No);
     committer.submit(put("a", "1"), b"a").unwrap();
     let long = Change::put(Space::Data, vec![0; 70_000], "v");
@@ -394,7 +394,7 @@ fn a_change_that_no_store_can_hold_fails_alone() {
 }
 
 #[test]
-fn bytes_pending_say_when_to_refuse_and_go_down_to_nothing() {
+fn pending_bytes_trigger_the_queue_limit_and_drop_to_zero_on_commit() {
     let (_, committer) = setup(SyncPolicy::No);
     committer.set_limit(100);
     committer
@@ -419,7 +419,7 @@ fn bytes_pending_say_when_to_refuse_and_go_down_to_nothing() {
 }
 
 #[test]
-fn a_task_can_wait_for_something_to_commit() {
+fn submission_wakes_the_task_that_waits_for_pending_work() {
     let (_, committer) = setup(SyncPolicy::No);
     let count = Arc::new(Count::default());
     let mut pending = pin!(committer.pending());
@@ -431,7 +431,7 @@ fn a_task_can_wait_for_something_to_commit() {
 }
 
 #[test]
-fn a_write_that_panics_fails_those_who_wait() {
+fn panic_during_a_write_returns_an_error_to_waiters() {
     let committer = Committer::new(
         Arc::new(Gated::new(|| panic!("as planned"))),
         SyncPolicy::No,
@@ -447,7 +447,7 @@ fn a_write_that_panics_fails_those_who_wait() {
 }
 
 #[test]
-fn who_waits_commits_what_all_have_submitted() {
+fn first_waiter_commits_all_queued_submissions() {
     let (store, committer) = setup(SyncPolicy::EverySec);
     committer.let_waiters_lead();
     let first = committer.submit(put("a", "1"), b"").unwrap();
@@ -475,7 +475,7 @@ fn who_waits_commits_what_all_have_submitted() {
 }
 
 #[test]
-fn who_waits_does_not_commit_where_that_takes_long() {
+fn waiter_leaves_slow_batches_to_the_commit_thread() {
     let store = Arc::new(Gated::new(|| {}));
     let committer = Committer::new(store.clone(), SyncPolicy::Always).unwrap();
     committer.let_waiters_lead();
@@ -501,7 +501,7 @@ fn who_waits_does_not_commit_where_that_takes_long() {
         poll(wait.as_mut(), &count).is_pending() && poll(wait.as_mut(), &count).is_pending(),
         "too much"
     );
-    // The thread has been told.
+    // The waiter has handed the batch over to the commit thread.
     let thread = running(&committer);
     until(|| committer.committed() == ticket);
     committer.stop();
@@ -509,7 +509,7 @@ fn who_waits_does_not_commit_where_that_takes_long() {
 }
 
 #[test]
-fn what_is_submitted_while_one_leads_is_led_as_well() {
+fn group_commit_leader_also_commits_submissions_that_arrive_during_its_write() {
     let (enter, entered) = std::sync::mpsc::channel();
     let (leave, left) = std::sync::mpsc::channel();
     let left = Mutex::new(left);
@@ -537,7 +537,7 @@ fn what_is_submitted_while_one_leads_is_led_as_well() {
         entered.recv().unwrap();
         leave.send(()).unwrap();
         assert_eq!(leader.join().unwrap(), Poll::Ready(Ok(())));
-        // Once for going first, once for being served.
+        // The waiter is woken twice: once when it yields, and once when its batch commits.
         assert_eq!(
             (committer.committed(), count.0.load(Ordering::Relaxed)),
             (second, 2)
@@ -546,7 +546,7 @@ fn what_is_submitted_while_one_leads_is_led_as_well() {
 }
 
 #[test]
-fn what_nobody_waits_for_is_committed_by_the_thread() {
+fn commit_thread_commits_submissions_that_have_no_waiter() {
     let (_, committer) = setup(SyncPolicy::EverySec);
     committer.let_waiters_lead();
     let thread = running(&committer);
@@ -570,7 +570,7 @@ fn until(done: impl Fn() -> bool) {
 }
 
 #[test]
-fn stopping_drains_and_syncs() {
+fn stopping_the_committer_drains_the_queue_and_syncs() {
     let (store, committer) = setup(SyncPolicy::No);
     let bodies: [fn(&Committer); 2] = [Committer::run, Committer::run_sync];
     let threads = bodies.map(|body| {
@@ -596,14 +596,14 @@ fn stopping_drains_and_syncs() {
     );
 }
 
-/// Every task's own submissions are committed in its order, every wait ends, and what a wait said is in the store.
+/// Each task's submissions commit in order, every wait completes, and the write is then visible in the store.
 #[test]
-fn many_tasks_submit_and_wait_at_once() {
+fn concurrent_tasks_see_their_writes_after_waiting_for_the_commit_thread() {
     many_tasks(false);
 }
 
 #[test]
-fn many_tasks_submit_wait_and_lead_at_once() {
+fn concurrent_tasks_see_their_writes_when_waiters_lead_group_commits() {
     many_tasks(true);
 }
 

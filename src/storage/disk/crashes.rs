@@ -1,15 +1,17 @@
 //! The real store under power cuts, kills, full disks and failing calls, driven by a seed.
 //!
-//! fjall uses the file system directly, so nothing can be put between the two. Instead a child process runs a [`workload`]
-//! below strace, which records its system calls and makes some of them fail ([`trace`]). The record is played into a
-//! [`model`] of a disk, which knows what has been synced. After a call the power is cut: the model writes out one of the
-//! directories that could be left, and the store is opened on it. It must hold a prefix of the commits, with all that were synced.
+//! fjall uses the file system directly, so its I/O cannot be mocked. Instead, a child process runs a [`workload`] under strace,
+//! which records its system calls and makes some fail ([`trace`]). The calls are replayed into a disk [`model`] that tracks
+//! synced data. To simulate a power cut, the model writes out one possible resulting directory and the store is opened on it. The
+//! store must hold a prefix of the commits that includes all synced ones.
 //!
-//! A seed is several processes, one after the other, on a new directory or on one of format 2. Each starts on what the last one
-//! left, with or without a power cut, so recovery is interrupted too. The workload has one thread: races are not explored.
+//! Each seed runs several processes in sequence, starting from a new or a format 2 directory. Each process starts on the files
+//! left by the previous one, with or without a power cut, so recovery is interrupted too. The workload is single-threaded, so
+//! races are not explored.
 //!
-//! `REDYNAMO_SEED=7` runs one seed; of the long tests, `REDYNAMO_CRASHES=10000` sets the least number of power cuts, and
-//! `REDYNAMO_SEEDS=100` the seeds with failing calls. The planted bugs that need a full disk are in `tables/tests/planted.rs`.
+//! `REDYNAMO_SEED=7` runs one seed. For the long tests, `REDYNAMO_CRASHES=10000` sets the minimum number of power cuts, and
+//! `REDYNAMO_SEEDS=100` the number of seeds with failing calls. Planted bugs that need a full disk are in
+//! `tables/tests/planted.rs`.
 
 mod model;
 mod trace;
@@ -26,7 +28,7 @@ use self::workload::{Note, Plan};
 use crate::base::rng::Rng;
 use crate::storage::tables::tests::quick_dir;
 
-/// Processes of one seed.
+/// The number of child processes run in sequence for each seed.
 const PROCESSES: u64 = 4;
 
 /// A bug that the test must find.
@@ -34,36 +36,36 @@ const PROCESSES: u64 = 4;
 enum Plant {
     /// A segment is neither synced nor closed before it is flushed.
     FlushWithoutSync,
-    /// Files and directories are not synced if this is a part of their path.
+    /// Syncs are ignored for files and directories whose path contains this string.
     NoSyncOf(&'static str),
 }
 
-/// What the workload has been promised so far.
+/// The durability guarantees that the store has given the workload so far.
 #[derive(Debug, Default)]
 struct Promises {
-    /// Commits that survive the machine.
+    /// The number of commits that must survive a power cut.
     synced: u64,
-    /// Commits that survive the process.
+    /// The number of commits that must survive a process crash.
     written: u64,
-    /// Commits that may be there.
+    /// The number of commits started, an upper bound on those recovered.
     begun: u64,
-    /// The marks that may be there.
+    /// The values that the `MARK` file may have after a crash.
     marks: BTreeSet<Option<u64>>,
-    /// A call was made to fail since the store was last opened, so errors are in order.
+    /// A failure was injected since the store was last opened, so errors are expected.
     may_fail: bool,
 }
 
-/// What some seeds have done and found.
+/// Statistics and findings from a range of seeds.
 #[derive(Debug, Default)]
 struct Report {
     cuts: u64,
     failed_calls: u64,
-    /// The kinds of steps that changed files.
+    /// The kinds of workload operations that changed files.
     steps: BTreeSet<String>,
     findings: Vec<String>,
 }
 
-/// One seed, while it runs.
+/// The state of the run of one seed.
 struct Run<'a> {
     seed: u64,
     plant: Option<Plant>,
@@ -83,7 +85,7 @@ impl Promises {
             Note::Opened(found) if !(self.written..=self.begun).contains(&found) => {
                 return Err(format!("{found} commits after reopening, of {self:?}"));
             }
-            // Opening syncs what it has found.
+            // Opening the store syncs all recovered commits.
             Note::Opened(found) => {
                 (self.synced, self.written, self.begun) = (found, found, found);
                 self.may_fail = false;
@@ -127,7 +129,8 @@ impl Run<'_> {
         }
     }
 
-    /// Plays a record into the model, with power cuts on the side. Half of the time one of them ends the process.
+    /// Replays recorded system calls into the disk model, checking simulated power cuts along the way. In half of the cases, a
+    /// power cut ends the replay.
     fn play(&mut self, record: &Record, context: &str, is_killed: bool) {
         let end = self.rng.below(2 * record.calls.len() as u64) as usize;
         let mut step = String::from("open");
@@ -151,12 +154,12 @@ impl Run<'_> {
             .iter()
             .any(|call| matches!(call, Call::Note(Note::Done)));
         assert!(is_done || is_killed, "{context}: the child ended early");
-        // Also shows that the record lacks no kind of call.
+        // Comparing the model with the real directory also verifies that all relevant system calls were recorded.
         self.disk.assert_is_like(&self.root());
         self.disk.close_all();
     }
 
-    /// Says whether a power cut may now leave something else, or must.
+    /// Applies one call. Returns whether the possible or required state after a power cut may have changed.
     fn apply(&mut self, call: &Call, step: &mut String) -> Result<bool, String> {
         if let Call::Failed { .. } = call {
             self.promises.may_fail = true;
@@ -208,7 +211,7 @@ impl Run<'_> {
     }
 }
 
-/// Runs seeds until one has findings. Goes on past their end until the power was cut `least_cuts` times.
+/// Runs seeds until one finds an error. Continues past the end of `seeds` until `least_cuts` power cuts have been checked.
 fn run_seeds(seeds: Range<u64>, least_cuts: u64, cut_chance: f64, plant: Option<Plant>) -> Report {
     let mut report = Report::default();
     for seed in seeds.start.. {
@@ -243,7 +246,7 @@ fn run_seeds(seeds: Range<u64>, least_cuts: u64, cut_chance: f64, plant: Option<
     report
 }
 
-/// Returns how many commits it begins with.
+/// Creates a seed's initial directory and returns the number of commits in it.
 fn make_directory(root: &Path, seed: u64) -> u64 {
     fs::create_dir(root).unwrap();
     if seed.is_multiple_of(2) {
@@ -280,13 +283,13 @@ fn assert_seeds_keep_the_promises(seeds: u64, least_cuts: u64, cut_chance: f64) 
     );
 }
 
-/// The test that is also the child.
+/// The name of the test that also serves as the child process's entry point.
 const CHILD: &str =
-    "storage::disk::crashes::the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced";
+    "storage::disk::crashes::recovery_yields_a_prefix_of_the_commits_that_includes_all_synced_ones";
 
 #[test]
 #[ignore = "needs strace"]
-fn the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced() {
+fn recovery_yields_a_prefix_of_the_commits_that_includes_all_synced_ones() {
     match Plan::from_environment() {
         Some(plan) => workload::run(&plan),
         None => assert_seeds_keep_the_promises(4, 0, 0.03),
@@ -295,7 +298,7 @@ fn the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced() {
 
 #[test]
 #[ignore = "needs strace"]
-fn a_flush_without_a_sync_is_found_to_mix_commits_and_to_keep_segments_open() {
+fn crash_test_detects_a_flush_that_skips_syncing_and_closing_the_segment() {
     let findings = run_seeds(0..10, 0, 0.05, Some(Plant::FlushWithoutSync)).findings;
     for symptom in ["rows differ", "is deleted but open"] {
         assert!(
@@ -307,7 +310,7 @@ fn a_flush_without_a_sync_is_found_to_mix_commits_and_to_keep_segments_open() {
 
 #[test]
 #[ignore = "needs strace"]
-fn a_missing_sync_of_any_kind_of_file_is_found() {
+fn crash_test_detects_a_missing_sync_for_every_kind_of_file() {
     for part in ["segment-", "staged-", "/tables", "/.tmp", "/blobs", "MARK"] {
         let report = run_seeds(0..10, 0, 0.02, Some(Plant::NoSyncOf(part)));
         assert!(!report.findings.is_empty(), "{part}");
@@ -317,14 +320,14 @@ fn a_missing_sync_of_any_kind_of_file_is_found() {
 mod long {
     #[test]
     #[ignore = "long: cuts the power after every call that changes the disk, and needs strace"]
-    fn the_store_keeps_its_promises_wherever_the_power_is_cut() {
+    fn synced_commits_survive_a_power_cut_after_any_system_call() {
         let cuts = super::setting("REDYNAMO_CRASHES").unwrap_or(10_000);
         super::assert_seeds_keep_the_promises(8, cuts, 1.0);
     }
 
     #[test]
     #[ignore = "long: many processes with failing calls, and needs strace"]
-    fn the_store_keeps_its_promises_whichever_call_fails() {
+    fn synced_commits_survive_injected_system_call_failures() {
         let seeds = super::setting("REDYNAMO_SEEDS").unwrap_or(100);
         super::assert_seeds_keep_the_promises(seeds, 0, 0.005);
     }

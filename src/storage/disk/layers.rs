@@ -1,4 +1,4 @@
-//! Reading through the layers of the store on disk: memtables, newest first, over the tables.
+//! Reads that merge the memtables, newest first, with the sorted tables.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use crate::storage::tables::FrozenTables;
 use crate::storage::wal::Sealed;
 use crate::storage::{Frozen, Space, StoreError};
 
-/// Rows in memory.
+/// The active and sealed memtables.
 pub(super) struct Layers {
-    /// Of the segment that is being written.
+    /// The memtable of the WAL segment that is being written.
     pub active: Memtable,
-    /// The staged file that this segment begins with.
+    /// The id of the staged batch file at the start of the active segment, if any.
     pub staged: Option<u64>,
-    /// Of full segments, oldest first.
+    /// The memtables of sealed segments, oldest first.
     pub sealed: Vec<Arc<Sealed>>,
 }
 
-/// One space of all layers at one moment.
+/// A snapshot of one keyspace across the memtables and tables.
 pub(super) struct FrozenLayers {
     space: Space,
     /// Newest first.
@@ -56,7 +56,7 @@ impl Frozen for FrozenLayers {
 }
 
 impl Layers {
-    /// What is known of a row without the tables: its value, or that it is removed.
+    /// Looks up a row in the memtables. Returns `Some(None)` for a tombstone.
     pub fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         let sealed = || {
             self.sealed
@@ -70,7 +70,7 @@ impl Layers {
             .map(|row| row.value())
     }
 
-    /// The rows of a range, newest layer first.
+    /// Returns an iterator over the range for each memtable, newest first.
     pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         std::iter::once(&self.active)
@@ -80,7 +80,7 @@ impl Layers {
     }
 }
 
-/// Rows of all layers and the tables in order: of one key the newest counts.
+/// Merges the memtables and tables in key order. The newest entry for a key wins.
 pub(super) struct Merged<L, I> {
     layers: Vec<L>,
     next: Option<Result<(Bytes, Bytes), StoreError>>,
@@ -94,7 +94,7 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            // Of equal keys the first, which is the newest.
+            // `min_by` returns the first of equal keys, which comes from the newest memtable.
             let newest = self
                 .layers
                 .iter()

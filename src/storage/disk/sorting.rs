@@ -12,23 +12,23 @@ use super::Shared;
 use super::layers::Layers;
 use crate::storage::segment;
 
-/// The bytes at which the sort thread is woken.
+/// The number of queued bytes at which the sort thread is woken.
 const WAKING_BYTES: usize = 128 << 10;
-/// Beyond so many the writer sorts, which bounds what a reader may have to do.
+/// Above this many queued bytes, the writer inserts the rows itself. This bounds the work left to readers.
 const MOST_BYTES: usize = 1 << 20;
 
 /// The frames of the active segment whose rows are not in its memtable yet.
 #[derive(Default)]
 pub(super) struct Unsorted {
     frames: Mutex<Vec<Bytes>>,
-    /// Changed under the lock of `frames`.
+    /// The total size of `frames`, changed only under its lock.
     bytes: AtomicUsize,
-    /// Signalled, with the store's `stopping`, when there are enough of them.
+    /// Signalled when the queue reaches `WAKING_BYTES`. Used with the store's `stopping` mutex.
     pub enough: Condvar,
 }
 
 impl Shared {
-    /// Queues the rows of a frame. Call it with the right to append.
+    /// Queues a frame's rows for insertion into the memtable. The caller holds the WAL writer lock.
     pub(super) fn sort_later(&self, rows: Bytes) {
         let mut frames = self.unsorted.frames.lock();
         let before = self.unsorted.bytes.fetch_add(rows.len(), Ordering::SeqCst);
@@ -43,7 +43,7 @@ impl Shared {
         }
     }
 
-    /// The memtables, with all that was written.
+    /// Inserts any queued rows and returns the memtables, locked for reading.
     pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Layers> {
         // Frames leave the queue only under the write lock, which is kept until their rows are inserted.
         match self.unsorted.bytes.load(Ordering::SeqCst) {

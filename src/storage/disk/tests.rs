@@ -1,4 +1,4 @@
-//! The store on disk, in small: segments of a few rows, damage, failures.
+//! Tests of the on-disk store with tiny WAL segments, corruption and I/O failures.
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -57,7 +57,7 @@ fn all(store: &DiskStore, space: Space) -> Vec<(Bytes, Bytes)> {
     rows
 }
 
-/// Waits for the store's threads, and fails if they never get there.
+/// Waits until `is_so` returns true, and panics after a timeout.
 fn eventually(store: &DiskStore, what: &str, is_so: impl Fn() -> bool) {
     let began = Instant::now();
     while !is_so() {
@@ -68,7 +68,7 @@ fn eventually(store: &DiskStore, what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-/// Until every full segment is in tables.
+/// Waits until all sealed segments are flushed.
 fn flushed(store: &DiskStore) {
     eventually(store, "flushed", || store.usage().flushes_pending == 0);
 }
@@ -82,7 +82,7 @@ fn segments(path: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// A directory as a kill would leave it: what is in the kernel counts.
+/// Copies a directory including its unsynced data, as a killed process would leave it.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
@@ -96,7 +96,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn rows_are_the_same_in_memory_on_the_way_and_in_tables() {
+fn reads_return_the_same_rows_before_during_and_after_a_flush() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     let mut rng = Rng::new(1);
@@ -141,7 +141,7 @@ fn rows_are_the_same_in_memory_on_the_way_and_in_tables() {
 }
 
 #[test]
-fn a_batch_is_seen_whole_or_not_at_all_while_rows_are_flushed() {
+fn readers_see_batches_atomically_during_flushes() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     thread::scope(|scope| {
@@ -164,7 +164,7 @@ fn a_batch_is_seen_whole_or_not_at_all_while_rows_are_flushed() {
 }
 
 #[test]
-fn a_kill_at_any_moment_of_flushing_loses_nothing_and_brings_nothing_back() {
+fn crash_during_a_flush_neither_loses_nor_resurrects_rows() {
     let tmp = tempfile::tempdir().unwrap();
     let (live, killed) = (tmp.path().join("live"), tmp.path().join("killed"));
     let store = with_large_segments(&live);
@@ -213,7 +213,7 @@ fn a_kill_at_any_moment_of_flushing_loses_nothing_and_brings_nothing_back() {
     let half = tmp.path().join("half");
     copy(&live, &half);
     {
-        // Only one space has come into the tables, and no marker.
+        // Simulate a partial flush: only one keyspace reaches the tables, and the flush position is not recorded.
         let dir = DataDir::open(&half).unwrap();
         let tables = Tables::open(&dir, &SMALL).unwrap();
         let found = wal::recover(&dir.wal(), tables.marker().unwrap(), boot_id()).unwrap();
@@ -243,7 +243,7 @@ fn a_reader_does_not_see_what_is_written_after_it_began() {
 }
 
 #[test]
-fn writes_wait_for_room_and_say_so_beforehand() {
+fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
     let tmp = tempfile::tempdir().unwrap();
     let options = DiskOptions {
         segments_waiting: 1,
@@ -287,7 +287,7 @@ fn writes_wait_for_room_and_say_so_beforehand() {
 }
 
 #[test]
-fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more() {
+fn compaction_continues_after_writes_stop() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     for n in 0..900u32 {
@@ -299,7 +299,7 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
         );
     }
     flushed(&store);
-    // Each tree on its own: how many tables all have together depends on when the merges happened to begin.
+    // Check each tree separately: the total table count depends on the timing of merges.
     eventually(&store, "merged", || store.shared.tables.are_merged());
     assert!(store.usage().compactions_done > 0);
     let rows = all(&store, Space::Data);
@@ -312,7 +312,7 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
 }
 
 #[test]
-fn tables_that_were_merged_under_a_reader_are_deleted_when_it_ends() {
+fn compacted_tables_are_deleted_when_their_last_reader_finishes() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     let files = || -> usize {
@@ -344,7 +344,7 @@ fn tables_that_were_merged_under_a_reader_are_deleted_when_it_ends() {
 }
 
 #[test]
-fn who_waits_for_room_hears_of_the_failure_that_lets_it_never_come() {
+fn failed_flush_returns_an_error_to_the_writer_instead_of_blocking_it() {
     let tmp = tempfile::tempdir().unwrap();
     let store = DiskStore::open(
         tmp.path(),
@@ -354,7 +354,7 @@ fn who_waits_for_room_hears_of_the_failure_that_lets_it_never_come() {
         },
     )
     .unwrap();
-    // Tables cannot be written any more.
+    // Make all table writes fail.
     fs::remove_dir_all(tmp.path().join("rows")).unwrap();
     let failed = (0..10_000u32)
         .find_map(|n| {
@@ -376,7 +376,7 @@ fn who_waits_for_room_hears_of_the_failure_that_lets_it_never_come() {
 }
 
 #[test]
-fn after_a_failed_append_or_sync_writes_fail_and_reads_go_on_until_reopened() {
+fn failed_append_or_sync_makes_the_store_read_only_until_reopened() {
     for synced in [false, true] {
         let tmp = tempfile::tempdir().unwrap();
         let store = filled(tmp.path());
@@ -408,7 +408,7 @@ fn after_a_failed_append_or_sync_writes_fail_and_reads_go_on_until_reopened() {
 }
 
 #[test]
-fn a_segment_that_cannot_be_synced_is_not_flushed_and_not_at_a_second_attempt() {
+fn segment_whose_sync_failed_is_not_flushed_even_on_retry() {
     let tmp = tempfile::tempdir().unwrap();
     let store = DiskStore::open_without_threads(tmp.path(), SMALL, 1).unwrap();
     put(&store, Space::Data, "first", &"v".repeat(2_000));
@@ -425,7 +425,7 @@ fn a_segment_that_cannot_be_synced_is_not_flushed_and_not_at_a_second_attempt() 
 }
 
 #[test]
-fn rows_that_came_and_went_between_two_flushes_leave_nothing_in_the_tables() {
+fn rows_created_and_deleted_between_flushes_do_not_grow_the_tables() {
     let tmp = tempfile::tempdir().unwrap();
     let store = with_large_segments(tmp.path());
     let flush = || {
@@ -454,7 +454,7 @@ fn rows_that_came_and_went_between_two_flushes_leave_nothing_in_the_tables() {
 }
 
 #[test]
-fn flushed_segments_are_closed_though_nothing_asks_for_a_sync() {
+fn flushed_segments_are_closed_without_an_explicit_sync() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     (0..6).for_each(|_| put(&store, Space::Data, "k", &"v".repeat(2_000)));
@@ -479,7 +479,7 @@ fn a_directory_is_held_by_one_store_at_a_time() {
 }
 
 #[test]
-fn missing_files_are_damage_not_an_empty_database() {
+fn missing_files_are_reported_as_corruption_on_open() {
     for missing in [
         "rows",
         "rows/version",
@@ -491,7 +491,7 @@ fn missing_files_are_damage_not_an_empty_database() {
         drop(filled(tmp.path()));
         fs::rename(tmp.path().join(missing), tmp.path().join("aside")).unwrap();
         if missing.starts_with("journal") {
-            // The spare one, in which nothing is.
+            // Also remove the empty spare segment.
             segments(tmp.path())
                 .iter()
                 .for_each(|path| fs::remove_file(path).unwrap());
@@ -506,7 +506,7 @@ fn missing_files_are_damage_not_an_empty_database() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_wal_is_refused_with_one_line_and_changes_nothing() {
+fn flipped_bit_in_the_wal_fails_the_open_without_destroying_data() {
     let tmp = tempfile::tempdir().unwrap();
     drop(filled(tmp.path()));
     let wal = tmp.path().join("journal/segment-000000000001");
@@ -527,9 +527,9 @@ fn a_flipped_bit_in_the_wal_is_refused_with_one_line_and_changes_nothing() {
     assert_eq!(all(&open(tmp.path()).unwrap(), Space::Data).len(), 200);
 }
 
-/// Nobody writes any more: the segment would never be full.
+/// On an idle store the WAL segment never fills up, so the deletions must trigger an early flush.
 #[test]
-fn what_was_removed_lets_go_of_its_memory() {
+fn idle_store_frees_the_memtable_memory_of_deleted_rows() {
     let dir = tempfile::tempdir().unwrap();
     let store = DiskStore::open(
         dir.path(),
@@ -567,7 +567,7 @@ fn what_was_removed_lets_go_of_its_memory() {
 }
 
 #[test]
-fn usage_says_something_of_what_was_written() {
+fn usage_reports_memtable_wal_and_cache_sizes() {
     let tmp = tempfile::tempdir().unwrap();
     let store = filled(tmp.path());
     let usage = store.usage();

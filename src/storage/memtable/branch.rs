@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::guide::{Guide, Neighbours, Number};
 use super::leaf::Leaf;
 
-/// Parts in the order of their keys. A part that a reader shares is copied before it is changed.
+/// An inner node with its children in key order. Children shared with a reader are copied on write.
 #[derive(Debug, Clone)]
 pub(super) struct Branch<T> {
     guide: Guide,
@@ -15,7 +15,7 @@ pub(super) struct Branch<T> {
 
 /// A node of the tree that has a first key.
 pub(super) trait Begins {
-    /// Its first key.
+    /// Returns the smallest key in the node.
     fn first(&self) -> Option<&[u8]>;
 }
 
@@ -56,34 +56,34 @@ impl<T: Begins> Neighbours for Branch<T> {
 }
 
 impl<T: Begins + Clone> Branch<T> {
-    /// A branch with a single part.
+    /// Creates a branch with one child.
     pub fn of(part: T) -> Self {
         let mut branch = Branch::default();
         branch.insert(0, part);
         branch
     }
 
-    /// How many parts it has.
+    /// Returns the number of children.
     pub fn len(&self) -> usize {
         self.parts.len()
     }
 
-    /// All parts, in order.
+    /// Returns the children in key order.
     pub fn parts(&self) -> &[Arc<T>] {
         &self.parts
     }
 
-    /// The part at an index.
+    /// Returns the child at index `at`.
     pub fn part(&self, at: usize) -> Option<&Arc<T>> {
         self.parts.get(at)
     }
 
-    /// The part at an index, for writing.
+    /// Returns a child for writing, copying it first if it is shared.
     pub fn part_mut(&mut self, at: usize) -> Option<&mut T> {
         self.parts.get_mut(at).map(Arc::make_mut)
     }
 
-    /// Puts in a part as the `at`th.
+    /// Inserts a child at index `at`.
     pub fn insert(&mut self, at: usize, part: T) {
         self.parts.insert(at, Arc::new(part));
         self.numbers.insert(at, 0);
@@ -93,7 +93,7 @@ impl<T: Begins + Clone> Branch<T> {
         }
     }
 
-    /// Records that the first key of part `at` has changed.
+    /// Updates the abbreviated key of child `at` after its first key has changed.
     pub fn note_first(&mut self, at: usize) {
         match self.key(at).map(|first| self.guide.number(first)) {
             Some(None) => self.rebuild_guide(),
@@ -105,7 +105,7 @@ impl<T: Begins + Clone> Branch<T> {
         }
     }
 
-    /// Gives away the upper half.
+    /// Splits off and returns the upper half of the children.
     pub fn split(&mut self) -> Self {
         let half = self.len() / 2;
         let (numbers, parts) = (self.numbers.split_off(half), self.parts.split_off(half));
@@ -121,7 +121,7 @@ impl<T: Begins + Clone> Branch<T> {
         upper
     }
 
-    /// Tells the parts apart by other bytes than before.
+    /// Recomputes the children's common prefix and abbreviated keys.
     fn rebuild_guide(&mut self) {
         self.guide = self.new_guide();
         let number = |part: &Arc<T>| {

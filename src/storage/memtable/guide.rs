@@ -1,8 +1,8 @@
-//! Searching sorted keys without reading them: each key has a short number that sorts as it does.
+//! Abbreviated keys: order-preserving integers that let a search avoid reading most full keys.
 //!
-//! The number is the key's first eight bytes. Where many begin alike, as all rows of a large collection do, those say
-//! nothing; then it is the eight bytes behind what all have in common. Whether a key has that too is told by a hash, so
-//! that nothing but the key itself has to be read; one that lacks it lies before all others or behind them.
+//! A key's abbreviation is its first eight bytes or, if all keys in a node share a long prefix (as in a large collection), the
+//! eight bytes after that prefix. A search key is matched against the prefix by hash, so no stored key has to be read. A key
+//! without the prefix sorts before or after the whole node.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};
@@ -10,23 +10,23 @@ use std::sync::LazyLock;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// What eight bytes of a key say, with zeros for those that it lacks: sorts as the key does, as far as it goes.
+/// An abbreviated key: eight bytes of the key, zero-padded, as a big-endian integer.
 pub(super) type Number = u64;
 
-/// Bytes of a [`Number`]. Keys that have fewer in common are told apart by the first as well.
+/// The size of a [`Number`]. A shorter common prefix is not worth skipping.
 const BYTES: usize = size_of::<Number>();
 
-/// Which bytes of some keys are their numbers.
+/// The common prefix that is skipped when abbreviating a node's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Guide {
-    /// How many bytes all of them begin with; 0 if that is not worth knowing.
+    /// The length of the common prefix; 0 if it is too short to be worth skipping.
     common: u16,
-    /// A hash of those.
+    /// A hash of the common prefix.
     seal: u64,
 }
 
 impl Guide {
-    /// A guide to all keys from `first` to `last`.
+    /// Computes the common prefix of all keys from `first` to `last`.
     pub fn between(first: &[u8], last: &[u8]) -> Guide {
         let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         match first.get(..common).zip(u16::try_from(common).ok()) {
@@ -38,7 +38,7 @@ impl Guide {
         }
     }
 
-    /// The number of a key; none if it does not begin as the others do.
+    /// Returns the abbreviation of `key`; `None` if the key lacks the common prefix.
     pub fn number(self, key: &[u8]) -> Option<Number> {
         if self.common == 0 {
             return Some(number(key));
@@ -48,7 +48,7 @@ impl Guide {
     }
 }
 
-/// Nobody outside of this process can find two beginnings with one hash.
+/// Hashes a prefix with a random per-process seed, so that clients cannot construct collisions.
 fn seal(begin: &[u8]) -> u64 {
     static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0));
     xxh3_64_with_seed(begin, *SEED)
@@ -63,18 +63,18 @@ fn number(key: &[u8]) -> Number {
     Number::from_be_bytes(first)
 }
 
-/// Neighbours, told apart by the first key of each.
+/// A tree node whose sorted entries can be searched by abbreviated key.
 pub(super) trait Neighbours {
-    /// How to tell them apart.
+    /// Returns the common prefix of the entries' keys.
     fn guide(&self) -> Guide;
 
-    /// The number of each.
+    /// Returns the abbreviated key of each entry.
     fn numbers(&self) -> &[Number];
 
-    /// The first key of the `at`th; asked for only where numbers are alike.
+    /// Returns the full first key of entry `at`, which breaks ties between abbreviated keys.
     fn key(&self, at: usize) -> Option<&[u8]>;
 
-    /// How many begin before `key`, and whether the next one begins with it.
+    /// Searches the entries' first keys for `key`, with the same result as `binary_search`.
     fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let numbers = self.numbers();
         let Some(number) = self.guide().number(key) else {
@@ -86,7 +86,7 @@ pub(super) trait Neighbours {
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
-        // Hardly ever more than one, but for the first bytes of a large collection beside others.
+        // Ties are rare, except where a node mixes rows of a large collection with other keys.
         let alike = if rest.get(1) == Some(&number) {
             rest.partition_point(|other| *other == number)
         } else {
@@ -107,19 +107,19 @@ pub(super) trait Neighbours {
         Err(start)
     }
 
-    /// The last that does not begin behind `key`; the first if all do.
+    /// Returns the index of the last entry whose first key is at most `key`, or 0 if there is none.
     fn seek(&self, key: &[u8]) -> usize {
         self.search(key)
             .unwrap_or_else(|before| before.saturating_sub(1))
     }
 
-    /// Whether the numbers say nothing, although there are several.
+    /// Returns whether there are several entries and all have the same abbreviated key.
     fn is_lost(&self) -> bool {
         let numbers = self.numbers();
         numbers.len() > 1 && numbers.first() == numbers.last()
     }
 
-    /// A guide to them as they are now.
+    /// Computes the common prefix of the current entries.
     fn new_guide(&self) -> Guide {
         let last = self
             .numbers()
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_begin_alike_are_told_apart_by_what_follows() {
+    fn abbreviated_keys_skip_the_common_prefix_and_preserve_order() {
         let [first, inner, last] = [
             "a collection: anna",
             "a collection: bert",

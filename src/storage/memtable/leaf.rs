@@ -1,16 +1,16 @@
-//! Neighbouring rows, in one piece of memory.
+//! A leaf of the memtable's B+ tree: adjacent rows in one allocation.
 
 use super::Row;
 use super::guide::{Guide, Neighbours, Number};
 
-/// Most rows of a leaf.
+/// The maximum number of rows in a leaf.
 pub(super) const LEAF_ROWS: usize = 32;
 
-/// Bytes that come from memory together.
+/// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
-/// Rows lie as they came, and only their short numbers and places are kept in order: an insert
-/// touches five cold cache lines, where making room among the rows themselves touched twenty.
+/// Rows are stored in insertion order; only their abbreviated keys and indexes are sorted. An insert thus touches five cold cache
+/// lines instead of twenty.
 #[derive(Debug, Clone)]
 pub(super) struct Leaf {
     len: usize,
@@ -35,7 +35,7 @@ impl Neighbours for Leaf {
 }
 
 impl Leaf {
-    /// A leaf of one row.
+    /// Creates a leaf with one row.
     pub fn of(row: Row) -> Leaf {
         let mut leaf = Leaf::empty(Guide::default());
         leaf.insert(0, row);
@@ -53,24 +53,23 @@ impl Leaf {
         }
     }
 
-    /// How many rows it has.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// The row that is the `at`th in order.
+    /// Returns the row at position `at` in key order.
     pub fn row(&self, at: usize) -> Option<&Row> {
         let place = self.places.get(..self.len)?.get(at)?;
         self.rows.get(usize::from(*place))?.as_ref()
     }
 
-    /// How many rows are before `key`.
+    /// Returns the number of rows that sort before `key`.
     pub fn place(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
-    /// Prefetches every cache line that a search needs. Branches on nothing that it reads: the next
-    /// leaf's lines are asked for while these are on their way.
+    /// Prefetches every cache line that a search needs. Does not branch on the loaded data, so loads for several leaves can
+    /// overlap.
     pub fn touch(&self) -> u64 {
         let lines = self
             .numbers
@@ -93,7 +92,7 @@ impl Leaf {
             .map_or(0, |(first, last)| u64::from(first ^ last))
     }
 
-    /// Puts another row in the place of the `at`th.
+    /// Replaces the row at position `at`.
     pub fn replace(&mut self, at: usize, row: Row) {
         let place = self.places.get(at).copied().map(usize::from);
         if let Some(old) = place.and_then(|place| self.rows.get_mut(place)) {
@@ -101,13 +100,13 @@ impl Leaf {
         }
     }
 
-    /// Puts in a row as the `at`th in order. A full leaf gives away its upper half before, or just that row.
+    /// Inserts a row at position `at`. If the leaf is full, splits it and returns the new right sibling.
     pub fn put(&mut self, at: usize, row: Row) -> Option<Leaf> {
         if self.len < LEAF_ROWS {
             self.insert(at, row);
             return None;
         }
-        // Rows that come in order leave full leaves behind them.
+        // When appending, start a new leaf, so that ascending inserts leave all leaves full.
         if at == LEAF_ROWS {
             return Some(Leaf::of(row));
         }
@@ -136,7 +135,7 @@ impl Leaf {
         }
     }
 
-    /// Tells the rows apart by other bytes than before.
+    /// Recomputes the rows' common prefix and abbreviated keys.
     fn rebuild_guide(&mut self) {
         self.guide = self.new_guide();
         for at in 0..self.len {
@@ -147,7 +146,7 @@ impl Leaf {
         }
     }
 
-    /// Keeps the first `at` rows, and gives away those behind.
+    /// Keeps the first `at` rows and returns the rest as a new leaf.
     fn split_off(&mut self, at: usize) -> Leaf {
         let mut whole = std::mem::replace(self, Leaf::empty(self.guide));
         let mut upper = Leaf::empty(self.guide);

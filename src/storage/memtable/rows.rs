@@ -1,4 +1,4 @@
-//! Reading a memtable: rows of a range in order, from either end, as they were when it was asked for.
+//! Forward and reverse iterators over a snapshot of a memtable range.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::guide::Neighbours;
 use super::{Group, Row};
 
-/// Rows of a range in order, removed ones included: one state, whatever is written meanwhile.
+/// An ascending iterator over a snapshot of a key range, including tombstones.
 #[derive(Debug, Default)]
 pub(in crate::storage) struct Rows {
     groups: Vec<Arc<Group>>,
@@ -19,7 +19,7 @@ pub(in crate::storage) struct Rows {
 }
 
 impl Rows {
-    /// Rows of `[from, to)` of these groups, of which the first is the one that `from` would be in.
+    /// Creates an iterator over `[from, to)`. The first of `groups` must be the one that would contain `from`.
     pub(super) fn new(groups: Vec<Arc<Group>>, from: &[u8], to: &[u8]) -> Rows {
         let leaf = groups.first().map_or(0, |group| group.seek(from));
         let row = groups
@@ -79,15 +79,15 @@ impl Rows {
     }
 }
 
-/// [`Rows`] from the end.
+/// Like [`Rows`], in descending key order.
 #[derive(Debug, Default)]
 pub(in crate::storage) struct RowsBack {
     groups: Vec<Arc<Group>>,
-    /// Leaf and row in the first group with which the range begins.
+    /// The start of the range, as leaf and row indexes in the first group.
     first: (usize, usize),
-    /// The leaf of the last group that is read.
+    /// The index of the current leaf in the last of `groups`.
     leaf: usize,
-    /// Rows of it that are still to come.
+    /// The number of rows left to read in the current leaf.
     left: usize,
 }
 
@@ -110,7 +110,7 @@ impl RowsBack {
         }
     }
 
-    /// Goes to the end of the last group.
+    /// Positions the iterator at the end of the last remaining group of leaves.
     fn enter(&mut self) {
         self.enter_leaf(
             self.groups

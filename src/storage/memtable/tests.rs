@@ -1,4 +1,4 @@
-//! The memtable beside an ordered map.
+//! Tests that compare the memtable with an ordered map.
 
 use super::*;
 use crate::base::rng::Rng;
@@ -14,7 +14,7 @@ fn listed(rows: Rows) -> Vec<(Bytes, Option<Bytes>)> {
     rows.map(|row| (row.key_bytes(), row.value())).collect()
 }
 
-/// Short keys of few bytes, so that prefixes and whole keys meet.
+/// Generates short keys from a small alphabet, so that shared prefixes and duplicates are common.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let short = prop::collection::vec(prop::sample::select(&[0u8, 1, 0xff][..]), 1..5);
     let alike =
@@ -24,7 +24,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn it_agrees_with_an_ordered_map(
+    fn memtable_behaves_like_an_ordered_map(
         rows in prop::collection::vec((key(), prop::option::of(prop::collection::vec(any::<u8>(), 0..4))), 0..400),
         from in key(), to in key(),
     ) {
@@ -53,12 +53,12 @@ proptest! {
 }
 
 #[test]
-fn many_rows_stay_in_order_whatever_order_they_come_in() {
+fn rows_are_sorted_regardless_of_insertion_order() {
     let ascending: Vec<u64> = (0..40_000).collect();
     let mut shuffled = ascending.clone();
     Rng::new(3).shuffle(&mut shuffled);
     let descending: Vec<u64> = ascending.iter().rev().copied().collect();
-    // The number at the end of keys that begin alike, and at the beginning; and rows of large collections among others.
+    // Three key shapes: a shared prefix, no prefix, and several large collections among other keys.
     let ways: [fn(&u64) -> Vec<u8>; 3] = [
         |n| [&[9; 8][..], &n.to_be_bytes()].concat(),
         |n| n.to_be_bytes().to_vec(),
@@ -99,7 +99,7 @@ fn many_rows_stay_in_order_whatever_order_they_come_in() {
 }
 
 #[test]
-fn a_range_is_the_state_of_the_moment_it_was_taken() {
+fn range_iterator_does_not_see_later_writes() {
     let mut memtable = Memtable::default();
     (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n], Some(b"old"))));
     let rows = memtable.range(Space::Data, &[10], &[20]);

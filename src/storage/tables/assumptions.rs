@@ -1,5 +1,5 @@
-//! What the tables assume of fjall and lsm-tree, tested on those libraries alone. If a new version fails one of these tests,
-//! the code that the test names has to be changed with it.
+//! Tests of the fjall and lsm-tree behaviour that the tables rely on. If a new version fails a test, update the code named in
+//! that test's comment.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -43,16 +43,16 @@ fn levels(tree: &Keyspace) -> Vec<Vec<u64>> {
         .collect()
 }
 
-/// Takes a step of merging, and says whether the list of tables has a new number.
+/// Runs one compaction step. Returns whether the manifest changed.
 fn merge(tree: &Keyspace, table_bytes: u64) -> bool {
     let before = tree.tree.current_version().id();
     tree.tree.compact(leveled(table_bytes), 0).unwrap();
     tree.tree.current_version().id() != before
 }
 
-/// For `manifest` and the bounds in `merging`.
+/// `manifest` and the run limits in `merging` rely on this behaviour.
 #[test]
-fn a_list_of_tables_holds_255_runs_and_nothing_slows_ingestion_down_before() {
+fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     let tmp = quick_dir();
     let (db, tree) = open(tmp.path());
     (0..MOST_RUNS).for_each(|_| add_noise(&tree, [0]));
@@ -67,9 +67,9 @@ fn a_list_of_tables_holds_255_runs_and_nothing_slows_ingestion_down_before() {
     ));
 }
 
-/// For `compression`.
+/// `compression` relies on this behaviour.
 #[test]
-fn ingested_tables_follow_level_1_of_the_policy_that_the_keyspace_was_made_with() {
+fn ingested_tables_use_the_level_1_compression_set_at_keyspace_creation() {
     use CompressionType::{Lz4, None};
     for policy in [[None, Lz4, None], [Lz4, None, Lz4]] {
         let tmp = quick_dir();
@@ -89,7 +89,7 @@ fn ingested_tables_follow_level_1_of_the_policy_that_the_keyspace_was_made_with(
     }
 }
 
-/// For `Tables::snapshot` and `count_stale`.
+/// `Tables::snapshot` and `count_stale` rely on this behaviour.
 #[test]
 fn an_ingestion_has_one_new_sequence_number_which_older_snapshots_do_not_see() {
     let tmp = quick_dir();
@@ -112,7 +112,7 @@ fn an_ingestion_has_one_new_sequence_number_which_older_snapshots_do_not_see() {
     assert_eq!(values(&db.snapshot()), [key(2), key(2)]);
 }
 
-/// For `Change::check` and `bounds`.
+/// `Change::check` and `bounds` rely on this behaviour.
 #[test]
 fn keys_must_ascend_and_have_1_to_65535_bytes() {
     let takes = |keys: &[Vec<u8>]| {
@@ -126,9 +126,9 @@ fn keys_must_ascend_and_have_1_to_65535_bytes() {
     assert!(!takes(&[vec![2], vec![1]]) && !takes(&[vec![1], vec![1]]));
 }
 
-/// For `Stale::of` and `overlap`.
+/// `Stale::of` and `overlap` rely on this behaviour.
 #[test]
-fn a_table_counts_its_removals_among_its_items_and_its_blocks_by_uncompressed_size() {
+fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
     let mut ingestion = tree.start_ingestion().unwrap();
@@ -148,9 +148,9 @@ fn a_table_counts_its_removals_among_its_items_and_its_blocks_by_uncompressed_si
     assert_eq!(tree.disk_space(), table.file_size);
 }
 
-/// For `drop_tables` and `Tables::confirm`.
+/// `drop_tables` and `Tables::confirm` rely on this behaviour.
 #[test]
-fn dropping_a_range_takes_only_whole_tables_and_always_writes_a_list() {
+fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
     add_noise(&tree, 0..10);
@@ -164,9 +164,9 @@ fn dropping_a_range_takes_only_whole_tables_and_always_writes_a_list() {
     assert_eq!(tree.len().unwrap(), 10);
 }
 
-/// For `forget_lists`.
+/// `forget_lists` relies on this behaviour.
 #[test]
-fn dropped_tables_are_deleted_after_the_last_older_snapshot_and_an_ingestion() {
+fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs() {
     let tmp = quick_dir();
     let (db, tree) = open(tmp.path());
     let other = db
@@ -193,7 +193,7 @@ fn dropped_tables_are_deleted_after_the_last_older_snapshot_and_an_ingestion() {
 
 /// For `space_to_merge`.
 #[test]
-fn the_last_level_is_merged_with_new_tables_only_while_it_has_the_size_of_eight() {
+fn level_0_merges_into_the_last_level_only_while_it_is_below_eight_table_sizes() {
     for (rows, is_merged_with) in [(100, true), (140, false)] {
         let tmp = quick_dir();
         let (_db, tree) = open(tmp.path());
@@ -214,7 +214,7 @@ fn the_last_level_is_merged_with_new_tables_only_while_it_has_the_size_of_eight(
 
 /// For `space_to_merge` and `table_size`.
 #[test]
-fn the_fullest_level_is_merged_first_and_not_at_all_into_tables_of_fifty_times_the_size() {
+fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size() {
     let tmp = quick_dir();
     let (_db, tree) = open(tmp.path());
     add_noise(&tree, 0..1_000);
@@ -231,9 +231,9 @@ fn the_fullest_level_is_merged_first_and_not_at_all_into_tables_of_fifty_times_t
     assert!(merge(&tree, large / 49) && runs(&tree) == usize::from(UNMERGED));
 }
 
-/// For `check_files` and `manifest::prepare`.
+/// `check_files` and `manifest::prepare` guard against this behaviour.
 #[test]
-fn a_keyspace_without_a_list_is_deleted_and_a_missing_database_is_made_anew() {
+fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database() {
     for missing in ["keyspaces/1/current", "keyspaces/0/current", ""] {
         let tmp = quick_dir();
         let rows = tmp.path().join("rows");
@@ -249,9 +249,9 @@ fn a_keyspace_without_a_list_is_deleted_and_a_missing_database_is_made_anew() {
     }
 }
 
-/// For `Tables::change`: only opening the store again frees what a failed change has written.
+/// `Tables::change` relies on this behaviour: only reopening deletes the files of a failed update.
 #[test]
-fn a_table_that_no_list_names_is_deleted_when_the_database_is_opened() {
+fn table_missing_from_the_manifest_is_deleted_on_open() {
     let tmp = quick_dir();
     let (db, tree) = open(tmp.path());
     let mut unfinished = tree.start_ingestion().unwrap();

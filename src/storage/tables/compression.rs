@@ -1,8 +1,8 @@
 //! Tables are compressed on all levels or on none, so that rewriting rows never makes them larger.
 //!
-//! Versions up to 0.2 left the upper two levels uncompressed. lsm-tree writes an ingested table, and whatever it merges with
-//! one, by the policy of level 1: moving or merging then unpacked rows, and could fill the disk. fjall fixes a keyspace's
-//! policy when it is made, so that of such a directory is replaced where fjall keeps it: in its own tree, `keyspaces/0`.
+//! Versions up to 0.2 leave the top two levels uncompressed. lsm-tree applies the policy of level 1 to ingested tables and to all
+//! tables merged with them, so compaction would decompress rows and could fill the disk. fjall fixes a keyspace's policy at
+//! creation, so this module rewrites it directly in fjall's metadata tree, `keyspaces/0`.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(super) const FORMER: [CompressionType; 3] = [
     CompressionType::None,
     CompressionType::Lz4,
 ];
-/// That policy as fjall stores it: the number of levels, and a byte for each.
+/// The 0.2 policy in fjall's encoding: the number of levels, then one byte per level.
 const FORMER_ENCODED: [u8; 4] = [3, 0, 0, 1];
 /// lz4 on all levels, as fjall stores it.
 const ENCODED: [u8; 2] = [1, 1];
@@ -32,7 +32,7 @@ pub(super) fn is_outdated(tree: &Keyspace) -> bool {
     tree.config.data_block_compression_policy[..] == FORMER
 }
 
-/// Replaces the former policy of all keyspaces, atomically. The database in `rows` is closed.
+/// Atomically replaces the 0.2 compression policy in all keyspaces. The database in `rows` must be closed.
 pub(super) fn update(rows: &Path) -> Result<(), Error> {
     // fjall does not export the type of a tree's configuration.
     fn default_of<T: Default>(_: fn(&AnyTree) -> &T) -> T {

@@ -1,17 +1,18 @@
-//! The lists of tables (lsm-tree's "versions"): what has to be done for them that fjall does not do.
+//! Verification, syncing and repair of table manifests (lsm-tree's "versions"), which fjall omits.
 //!
 //! ```text
-//! keyspaces/N/current    number of the list in force 8 · xxh3 of its file 16 · 0
-//! keyspaces/N/vNUMBER    sections · table of contents · trailer, which ends with: where the contents are 8 · their length 8
-//! contents               "TOC!" · sections 4, and for each: position 8 · length 8 · length of the name 2 · name
-//! section "tables"       levels 1, and for each: runs 1, and for each: tables 4, and 33 bytes for each
-//! a table in it          id 8 · 0 · xxh3 of its file 16 · sequence number 8
+//! keyspaces/N/current    current manifest number 8 · xxh3 of its file 16 · 0
+//! keyspaces/N/vNUMBER    sections · table of contents (TOC) · trailer, ending with: TOC offset 8 · TOC length 8
+//! TOC                    "TOC!" · section count 4, and for each: offset 8 · length 8 · name length 2 · name
+//! section "tables"       level count 1, and for each: run count 1, and for each: table count 4, and 33 bytes per table
+//! table entry            id 8 · 0 · xxh3 of its file 16 · sequence number 8
 //! ```
 //!
-//! lsm-tree writes these checksums and never reads them, so a flipped bit in a list would hide rows or bring old ones back.
+//! lsm-tree writes these checksums but never verifies them, so a flipped bit in a manifest could hide rows or resurrect old ones.
 //!
-//! Numbers are little-endian. Of more than 255 runs lsm-tree writes all, but only the lowest byte of their number, and cannot
-//! read that list again. Versions up to 0.2 let it come to that; such a list is mended by spreading its runs over all levels.
+//! Integers are little-endian. If a level has more than 255 runs, lsm-tree writes them all but truncates their count to one byte,
+//! and cannot read the manifest back. Versions up to 0.2 can produce such a manifest. It is repaired by spreading its runs over
+//! the levels.
 
 use std::fs;
 use std::io;
@@ -26,17 +27,18 @@ use super::super::damage::mismatch;
 use super::super::file_check::{BadFile, check_small};
 use super::super::format::{DataDir, OpenError, replace_file, sync_dir};
 
-/// The most runs that a level of a list can have.
+/// The maximum number of sorted runs per level that a manifest can encode.
 pub(super) const MOST_RUNS: usize = u8::MAX as usize;
 const LEVELS: usize = 7;
 const TABLE_BYTES: usize = 33;
 const CURRENT: &str = "current";
-/// The trailer of a list or a table: magic and versions 6 · xxh3 of the contents 16 · where they are 8 · their length 8.
+/// The size of a manifest or table trailer: magic and versions (6), then the xxh3 (16), offset (8) and length (8) of the table of
+/// contents.
 const TRAILER_BYTES: usize = 38;
-/// Far more than the contents of any table take.
+/// A generous upper bound on the size of a file's table of contents.
 const MOST_CONTENTS_BYTES: u64 = 4096;
 
-/// A table that a list names.
+/// A table file listed in a manifest.
 #[derive(PartialEq, Eq)]
 pub(in crate::storage) struct ListedTable {
     pub tree: PathBuf,
@@ -50,7 +52,7 @@ impl ListedTable {
     }
 }
 
-/// Refuses to add a run to a list that cannot take one more.
+/// Fails if the manifest cannot hold another level 0 run.
 pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
     if tree.tree.l0_run_count() < MOST_RUNS {
         return Ok(());
@@ -59,12 +61,12 @@ pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
     Err(Error::Io(io::Error::other(why)))
 }
 
-/// fjall does not sync the directory in which it makes a keyspace.
+/// Syncs the parent directory of a new keyspace, which fjall does not do.
 pub(super) fn sync_names(tree: &Keyspace) -> io::Result<()> {
     tree.path().parent().map_or(Ok(()), sync_dir)
 }
 
-/// Makes the lists of a closed database safe for fjall to open, which deletes all files that they do not name.
+/// Verifies, syncs and repairs the manifests before fjall opens the database and deletes all unlisted files.
 pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
     let refused = |bad: BadFile| bad.into_open_error(dir.path());
     for tree in trees(&dir.rows()).map_err(refused)? {
@@ -75,7 +77,7 @@ pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
                 .map_err(refused)?;
         }
         if tree.join(CURRENT).is_file() {
-            // A process may have ended between putting a list in force and syncing that.
+            // The previous process may have crashed after installing a manifest but before syncing the directory.
             sync_dir(&tree)
                 .and_then(|()| mend(&tree))
                 .map_err(OpenError::io(&tree))?;
@@ -84,12 +86,12 @@ pub(super) fn prepare(dir: &DataDir) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Checks the file that says which version of fjall has made the database in `rows`.
+/// Checks fjall's format version file in `rows`.
 pub(in crate::storage) fn check_version(rows: &Path) -> Result<(), BadFile> {
     check_small(&rows.join("version"), |raw| raw == b"FJL\x03")
 }
 
-/// The directories of all trees of the database in `rows`.
+/// Lists the directories of all LSM trees in `rows`.
 pub(in crate::storage) fn trees(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
     let keyspaces = rows.join("keyspaces");
     fs::read_dir(&keyspaces)
@@ -97,12 +99,12 @@ pub(in crate::storage) fn trees(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
         .map_err(BadFile::at(&keyspaces))
 }
 
-/// The tables that the list in force names. The tree may be open, and change meanwhile.
+/// Returns the tables in the current manifest. The tree may be open and change concurrently.
 pub(in crate::storage) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>, BadFile> {
     let path = tree.join(CURRENT);
     let has_tables = fs::read_dir(tree.join("tables")).is_ok_and(|mut all| all.next().is_some());
     if !has_tables && !path.is_file() {
-        // It is being made, or that was interrupted.
+        // The tree is being created, or its creation was interrupted.
         return Ok(Vec::new());
     }
     loop {
@@ -142,7 +144,8 @@ fn read_list(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
     Ok(tables.filter_map(table).collect())
 }
 
-/// Checks a table's table of contents. lsm-tree allocates by a count in it before it does, which could abort the process.
+/// Verifies a table file's table of contents. lsm-tree allocates memory from an unverified count in it, which could abort the
+/// process.
 fn check_contents(table: &Path) -> io::Result<()> {
     let file = fs::File::open(table)?;
     let len = file.metadata()?.len();
@@ -159,7 +162,7 @@ fn check_contents(table: &Path) -> io::Result<()> {
     check().ok_or_else(mismatch)
 }
 
-/// Replaces a list that has too many runs. One that is damaged is left as it is.
+/// Rewrites a manifest that has too many runs. A corrupt manifest is left unchanged.
 fn mend(tree: &Path) -> io::Result<()> {
     let current = fs::read(tree.join(CURRENT))?;
     let Some(number) = take(&mut &current[..]).map(u64::from_le_bytes) else {
@@ -187,7 +190,7 @@ fn mend(tree: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// What the file `current` says of a list.
+/// Builds the contents of the `current` file that points to a manifest.
 fn naming(number: u64, list: &[u8]) -> Vec<u8> {
     [
         &number.to_le_bytes()[..],
@@ -211,13 +214,14 @@ fn tables_section(list: &[u8]) -> Option<Range<usize>> {
     None
 }
 
-/// How many runs a section does not count, and all its runs.
+/// Parses a manifest's runs. Returns how many the overflowed one-byte count omits, and all runs.
 fn all_runs(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     let mut uncounted = (0..=section.len() / TABLE_BYTES).step_by(MOST_RUNS + 1);
     uncounted.find_map(|more| Some((more, read_runs(section, more)?)))
 }
 
-/// The runs of all levels, newest first, if the section is whole with `more` runs in the first level than it says.
+/// Parses the runs of all levels, newest first, assuming that level 0 has `more` runs beyond its stated count. `None` if that
+/// does not match the section's length.
 fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
     let [levels] = take(&mut section)?;
     let mut runs = Vec::new();
@@ -231,7 +235,7 @@ fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
     (usize::from(levels) == LEVELS && section.is_empty()).then_some(runs)
 }
 
-/// A section of the same length with the runs in the same order, as far down as they fit.
+/// Re-encodes the section with the runs packed into the deepest levels, preserving their order and the section's length.
 fn spread(runs: &[&[u8]]) -> Option<Vec<u8>> {
     let levels = runs.rchunks(MOST_RUNS).rev();
     let mut section = vec![LEVELS as u8];

@@ -1,13 +1,13 @@
-//! Merging tables as far as there is room, and what happens where there is none.
+//! Leveled compaction within the available disk space, and back-pressure when space runs out.
 //!
-//! Each flush adds a run of tables to the first level of a tree, and lsm-tree can list only so many:
+//! Each flush adds a sorted run to level 0, and lsm-tree's manifest holds only a limited number of runs:
 //!
-//! | runs | what happens |
+//! | level 0 runs | effect |
 //! |---|---|
-//! | [`UNMERGED`] | they are merged, if there is room for it |
-//! | [`RUNS_BEHIND`] | flushes wait for that merge. If it cannot be done they go on, and the rows are moved, which takes less room |
-//! | [`RUNS_CONGESTED`] | there is no room for either: the store asks to be given no more writes |
-//! | [`RUNS_FULL`] | flushes wait until there is room, and then writes do |
+//! | [`UNMERGED`] | the runs are merged if there is enough disk space |
+//! | [`RUNS_BEHIND`] | flushes wait for the merge; if it cannot run, they continue and copying compaction, which needs less space, starts |
+//! | [`RUNS_CONGESTED`] | there is no space for either; the store asks callers to stop writing |
+//! | [`RUNS_FULL`] | flushes, and eventually writes, block until space is available |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,10 +23,10 @@ use super::{Space, Tables};
 pub(super) const UNMERGED: u8 = 8;
 pub(super) const RUNS_BEHIND: usize = 24;
 pub(super) const RUNS_CONGESTED: usize = 128;
-/// Leaves some for the steps of a move.
+/// The run count at which flushes stop. It leaves a few runs spare for copying compaction.
 pub(super) const RUNS_FULL: usize = MOST_RUNS - 5;
 
-/// With less room than this, a move waits for readers that keep the tables which it has dropped.
+/// Below this much free space, copying compaction pauses until readers release the tables that it has dropped.
 const ROOM_FOR_READERS: u64 = 256 << 20;
 
 impl Tables {
@@ -46,17 +46,17 @@ impl Tables {
         self.all_trees().any(|tree| runs(tree) >= RUNS_CONGESTED)
     }
 
-    /// Whether every tree has too few unmerged tables for a merge.
+    /// Returns whether no tree needs a merge.
     #[cfg(test)]
     pub fn are_merged(&self) -> bool {
         self.all_trees()
             .all(|tree| runs(tree) < usize::from(UNMERGED) && !is_layered(tree))
     }
 
-    /// Merges tables, moves rows and deletes files, until nothing is left for which there is room or `stop` says so. `busy`
-    /// says whether much is being written.
+    /// Compacts tables and deletes obsolete files until no more work fits in the free space or `stop` returns true. `busy`
+    /// reports whether the write load is high.
     ///
-    /// A damaged table stops this, and not the store: its other rows may be the only copies.
+    /// A corrupt table suspends compaction but does not fail the store, whose other rows may be the only copies.
     pub fn tidy(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
@@ -110,8 +110,8 @@ impl Tables {
             || self.has_met_damage.load(Ordering::Relaxed)
     }
 
-    /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.
-    /// Says whether anything was done.
+    /// Merges tables until no merge is needed, disk space is insufficient or `stop` returns true. Runs concurrently with reads
+    /// and flushes. Returns whether anything was merged.
     pub fn merge(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
@@ -122,7 +122,7 @@ impl Tables {
             let mut stalled = false;
             for tree in self.trees_of(space) {
                 while !stop() {
-                    // Counted first: a flush may add a run just after a step has found nothing to do.
+                    // Count the runs before merging: a flush may add one just after the merge has found nothing to do.
                     let is_due = runs(tree) >= RUNS_BEHIND || is_layered(tree);
                     if !self.change(|| self.merge_once(space, tree, capacity(), is_due))? {
                         stalled |= is_due;
@@ -139,7 +139,7 @@ impl Tables {
         Ok(any)
     }
 
-    /// Takes one step, if there is one to take and room for it.
+    /// Runs one merge, if one is needed and fits in the free disk space.
     fn merge_once(
         &self,
         space: Space,
@@ -148,7 +148,7 @@ impl Tables {
         is_due: bool,
     ) -> Result<bool, Error> {
         let (before, bytes) = (tree.tree.current_version().id(), tree.disk_space());
-        // What a step did shows in the number of the list of tables.
+        // The manifest number changes only if the merge did any work.
         let changed = || tree.tree.current_version().id() != before;
         let merged = self.steps.take(|| {
             if !is_layered(tree) && self.space_to_merge(tree, capacity) <= capacity.free {
@@ -156,7 +156,7 @@ impl Tables {
                 tree.tree
                     .compact(leveled(self.table_size(tree, capacity)), unseen)?;
             }
-            // The rows of a small space are never moved.
+            // Small keyspaces have no copying compaction, so fall back to a major compaction.
             if is_due && !changed() && second_name(space).is_none() && bytes <= capacity.free / 2 {
                 tree.major_compact()?;
             }
@@ -168,16 +168,16 @@ impl Tables {
         Ok(merged)
     }
 
-    /// What the next merge may write before it deletes anything: all tables that were not merged yet, what they are merged
-    /// with, and below that a dozen tables, or two that were written when there was more room.
+    /// Estimates the temporary disk space for the next merge: all level 0 tables, the tables merged with them, and for deeper
+    /// levels either 12 tables of the current size or two of the largest.
     pub(super) fn space_to_merge(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let version = tree.tree.current_version();
         let table = self.table_size(tree, capacity);
         let mut levels = version.iter_levels().enumerate().skip(1);
         let next = levels.find(|(_, level)| !level.is_empty());
         let merged_with = next.map_or(0, |(number, level)| {
-            // The last level is left alone once it is full. Another one is merged further down first, if it is further
-            // beyond its size than the unmerged tables are beyond their number.
+            // Bound the next level's contribution. A full last level is not merged into, and any other level is first merged
+            // downwards if it exceeds its limit by more than level 0 does.
             let is_last = number + 1 == version.level_count();
             let unmerged = if is_last {
                 0
@@ -191,7 +191,8 @@ impl Tables {
         (version.l0().size() + merged_with + below).min(tree.disk_space())
     }
 
-    /// Merging two levels considers 50 tables of this size: much larger ones would never be merged.
+    /// Returns the target table size. A merge takes at most 50 times this size as input, so the target must not be far below the
+    /// largest existing table.
     fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let least = largest_merged_table(tree) / 40;
         capacity.part().min(self.table_bytes).max(least)
@@ -202,7 +203,8 @@ pub(super) fn runs(tree: &Keyspace) -> usize {
     tree.tree.l0_run_count()
 }
 
-/// Whether a lower level has several runs, as [`super::manifest`] leaves it. Leveled merging would mix up their order.
+/// Returns whether a level below 0 has several runs, as after a repair by [`super::manifest`]. Leveled compaction would reorder
+/// them.
 fn is_layered(tree: &Keyspace) -> bool {
     let version = tree.tree.current_version();
     let mut levels = version.iter_levels().skip(1);

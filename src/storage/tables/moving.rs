@@ -1,20 +1,20 @@
-//! Making room: rows are moved into another tree, and what was stale stays behind.
+//! Copying compaction (a *move*): reclaims disk space by copying the live rows into a second LSM tree.
 //!
-//! Merging two levels of tables rids them of replaced and removed rows, but the tables that say so lie at the top, each
-//! over all keys, and those that hold the rows lie at the bottom: getting from one to the other takes as much room as there
-//! are rows. On a disk that is nearly full there is none. So a space that holds much has two trees:
+//! A leveled merge drops overwritten and deleted rows, but the new entries are in top-level tables that span all keys, while the
+//! old rows are at the bottom. Merging them needs as much free space as the data itself, which a nearly full disk lacks. Large
+//! keyspaces therefore have two trees, divided at a split key (the *cut*):
 //!
 //! ```text
-//! into: rows before the cut, written anew      from: rows from the cut on; before it, tables that wait to be dropped
+//! target tree: the copied rows before the split key
+//! source tree: the rows from the split key on, and earlier tables that wait to be dropped
 //! ```
 //!
-//! A step writes the next few rows into the other tree, says durably that the cut is behind them,
-//! and drops the tables that lie before it. Until then the moved rows of the tables across the cut are
-//! there twice: that [`overlap`] is all the room that a move takes. When the last row has been moved the trees change roles. Concurrent reads and writes go by the
-//! cut.
+//! Each step copies the next rows to the target tree, durably advances the split key, and drops the source tables that lie
+//! entirely before it. Only rows of tables that span the split key exist twice, so this [`overlap`] is all the extra space
+//! needed. After the last row, the trees swap roles. Concurrent reads and writes choose their tree by the split key.
 //!
-//! A step that was interrupted before the cut was written has left rows behind the cut in the other tree. They are dropped
-//! when the store is opened, before anything is merged with them.
+//! A crash before the split key is written leaves rows beyond that key in the target tree. They are dropped when the store is
+//! opened, before any merge can include them.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -30,28 +30,28 @@ use super::{
 };
 use crate::base::codec::{Reader, put_bytes};
 
-/// Most bytes that one step moves: writers wait for as long as that takes.
+/// The maximum bytes copied per compaction step. Flushes wait while a step runs.
 const STEP_BYTES: u64 = 16 << 20;
-/// With less room than this nothing is moved.
+/// The minimum free disk space for copying compaction.
 pub(super) const LEAST_ROOM: u64 = 1 << 20;
 
-/// Where the rows of all spaces lie.
+/// For each keyspace: how its keys are split between its two LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Cuts([Cut; Space::ALL.len()]);
 
-/// Where the rows of one space lie.
+/// How the keys of one keyspace are split between its two LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Cut {
-    /// The tree that rows are moved out of; all are there if none has been moved.
+    /// The index of the source tree, which holds all rows unless a copying compaction is in progress.
     from: usize,
-    /// Rows before this one have been moved into the other tree.
+    /// The split key. Rows before it have been copied to the other tree.
     until: Bytes,
 }
 
-/// A part of a range: the tree in which it lies, and its bounds.
+/// A key range within one tree: (tree index, start, end).
 type Part<'a> = (usize, &'a [u8], &'a [u8]);
 
-/// The name of a space's second tree; none of a space that is small.
+/// Returns the name of a keyspace's second LSM tree; `None` for small keyspaces, which have only one.
 pub(super) fn second_name(space: Space) -> Option<&'static str> {
     match space {
         Space::Data => Some("data-2"),
@@ -61,7 +61,8 @@ pub(super) fn second_name(space: Space) -> Option<&'static str> {
     }
 }
 
-/// The most room that moving a tree's rows takes: the cut lies in one table of each run. Removals are not moved.
+/// Returns an upper bound on the extra disk space for copying a tree: the largest table of each run, since the split key falls in
+/// one table per run. Tombstones are not copied.
 pub(super) fn overlap(tree: &Keyspace) -> u64 {
     let version = tree.tree.current_version();
     let runs = version.iter_levels().flat_map(|level| level.iter());
@@ -74,7 +75,7 @@ pub(super) fn overlap(tree: &Keyspace) -> u64 {
 }
 
 impl Cuts {
-    /// The tree in which a row lies.
+    /// Returns the index of the tree that holds `key`.
     pub fn tree_of(&self, space: Space, key: &[u8]) -> usize {
         let cut = &self.0[space as usize];
         if key < &cut.until[..] {
@@ -84,7 +85,7 @@ impl Cuts {
         }
     }
 
-    /// The parts of `[from, to)`, in order; an empty `to` means no upper end.
+    /// Splits `[from, to)` into one range per tree, in key order. An empty `to` means no upper bound.
     pub fn parts<'a>(
         &'a self,
         space: Space,
@@ -113,9 +114,9 @@ impl Cuts {
         out
     }
 
-    /// None for what [`Cuts::encoded`] has not made.
+    /// Decodes the output of [`Cuts::encoded`]; `None` if it is invalid.
     fn decode(raw: Bytes) -> Option<Cuts> {
-        // What older formats have there instead.
+        // Older formats store an empty flush position under this key.
         if raw[..] == encode_marker(Marker::default()) {
             return Some(Cuts::default());
         }
@@ -123,7 +124,7 @@ impl Cuts {
         let known = reader.u8().ok()? == 1;
         let mut cuts = Cuts::default();
         for cut in &mut cuts.0 {
-            // Format 3 has no pages.
+            // Format 3 has no entry for the `pages` keyspace.
             if reader.remaining() == 0 {
                 break;
             }
@@ -144,7 +145,7 @@ impl Cut {
 }
 
 impl Tables {
-    /// Reads where rows lie, drops what a move that was interrupted has left, and estimates what is stale.
+    /// Loads the split keys, drops tables left by an interrupted copying compaction, and estimates the obsolete bytes.
     pub(super) fn take_up_moving(&self) -> Result<(), Error> {
         let damaged = || {
             Error::Io(std::io::Error::new(
@@ -159,7 +160,7 @@ impl Tables {
         for space in Space::ALL {
             let cut = &cuts.0[space as usize];
             match second_name(space).filter(|name| self.db.keyspace_exists(name)) {
-                // Only with two trees is one of them not the one that has all.
+                // Drop leftovers only if the second tree exists: otherwise both indexes refer to the tree with the live rows.
                 Some(name) => {
                     self.open_second(space, name)?;
                     drop_tables(
@@ -185,19 +186,20 @@ impl Tables {
         Ok(())
     }
 
-    /// Whether a move can be expected to end. One that cannot would use up the room that deletions need, and free none.
+    /// Returns whether there is enough disk space to finish a copying compaction. An unfinished one would use up the space that
+    /// deletions need, and free none.
     pub(super) fn has_space_to_move(&self, space: Space, capacity: DiskCapacity) -> bool {
         let overlap: u64 = self.trees_of(space).map(overlap).sum();
         let needed = (overlap as f64 * self.live_share(space)) as u64;
         needed.saturating_add(LEAST_ROOM) <= capacity.free
     }
 
-    /// Whether rows of a space are being moved.
+    /// Returns whether a copying compaction of the keyspace is in progress.
     pub fn is_moving(&self, space: Space) -> bool {
         !self.cuts.read().0[space as usize].until.is_empty()
     }
 
-    /// Moves the next rows of a space. Says whether anything was done: without room nothing is.
+    /// Copies the next rows of a keyspace to its other tree. Returns false if there is too little disk space.
     pub fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
         let _alone = self.writing.lock();
         self.change(|| self.steps.take(|| self.move_some(space, capacity)))
@@ -215,7 +217,7 @@ impl Tables {
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
-        // The tables of this move are the overlap of the next.
+        // Keep the new tables small, since their size determines the extra space for the next copying compaction.
         let most = STEP_BYTES.min(free / 8).min(size / 64);
         let mut bytes = 0;
         let mut rows = Vec::new();
@@ -232,7 +234,7 @@ impl Tables {
             bytes += (key.len() + value.len()) as u64;
             rows.push((key, value));
         };
-        // It keeps tables from being let go.
+        // Drop the iterator, whose snapshot prevents the deletion of tables.
         drop(left);
         if free < LEAST_ROOM || bytes > free / 2 {
             return Ok(false);
@@ -240,7 +242,7 @@ impl Tables {
         if cut.until.is_empty() {
             self.stale[space as usize].lock().clear();
             if into.table_count() > 0 {
-                // What was stale when rows were moved out of it must not come back.
+                // Empty the target tree, so that obsolete rows from the previous compaction do not reappear.
                 drop_tables(into, Bound::Unbounded, Bound::Unbounded)?;
             }
         }
@@ -272,14 +274,15 @@ impl Tables {
         self.change(|| self.forget_lists())
     }
 
-    /// Whether files were kept for readers that have ended since. On a full disk no later merge would come to delete them.
+    /// Returns whether obsolete files were kept for readers that have since finished. On a full disk, no later merge would delete
+    /// them.
     pub fn has_files_to_let_go(&self) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
             && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
     }
 
-    /// Tables stay on disk while a list that names them is remembered. A list is forgotten once a later one is older than every
-    /// snapshot, which fjall checks only when something is ingested: so this ingests the cuts.
+    /// Drops old manifests that no snapshot needs, which deletes the tables that only they list. fjall advances its garbage
+    /// collection watermark only on ingestion, so this first rewrites the split keys.
     pub(super) fn forget_lists(&self) -> Result<(), Error> {
         let cuts = self.cuts.read().clone();
         self.write_cuts(&cuts)?;
@@ -289,7 +292,7 @@ impl Tables {
                 .get_version_history_lock()
                 .maintenance(tree.path(), unseen)?;
         }
-        // The tree of the cuts has just got a new list, so it always has an older one.
+        // Skip the `node` keyspace: it was just written to, so it always has an old manifest.
         let spaces = Space::ALL.into_iter().filter(|it| *it != Space::Node);
         let is_kept = spaces
             .flat_map(|space| self.trees_of(space))
@@ -300,7 +303,7 @@ impl Tables {
 
     fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
         let tree = self.tree(Space::Node, 0);
-        // Each call adds a run, and a long merge of another tree may make any number of calls.
+        // Compact here if needed: each call adds a run, and a long merge of another tree can make any number of calls.
         if tree.tree.l0_run_count() >= super::merging::RUNS_BEHIND {
             tree.major_compact()?;
         }
@@ -308,7 +311,7 @@ impl Tables {
     }
 }
 
-/// Drops the tables that lie between two keys with all of their rows.
+/// Drops the tables that lie entirely within a key range.
 fn drop_tables(tree: &Keyspace, from: Bound<&Bytes>, to: Bound<&Bytes>) -> Result<(), Error> {
     Ok(tree
         .tree
@@ -326,7 +329,7 @@ mod tests {
     use crate::base::rng::Rng;
 
     #[test]
-    fn rows_are_the_same_whatever_is_moved_written_merged_and_opened_again_meanwhile() {
+    fn copying_compaction_preserves_rows_across_writes_merges_and_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let (mut dir, mut tables) = open(tmp.path());
         let mut rng = Rng::new(5);
@@ -392,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_interrupted_step_has_left_is_never_seen() {
+    fn interrupted_copying_compaction_does_not_resurrect_deleted_rows() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
         let rows = (0..200u8)
@@ -400,7 +403,7 @@ mod tests {
             .collect();
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
-        // As if the process had ended before the cut was written; then what it had copied was removed.
+        // Simulate a crash after rows were copied but before the split key was written, then delete those rows.
         let other = tables.tree(Space::Data, 1);
         ingest(other, memtable(&rows).range(Space::Data, &[150], b""), None).unwrap();
         drop((tables, dir));
@@ -416,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_move_that_failed_nothing_goes_into_tables_until_they_are_opened_again() {
+    fn failed_copying_compaction_makes_flushes_fail_until_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
         let rows = (0..200u8)
@@ -424,7 +427,7 @@ mod tests {
             .collect();
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
-        // The rows can be moved, the cut cannot be written.
+        // Let the copy succeed but the write of the split key fail.
         let lists = tables.tree(Space::Node, 0).path().join("tables");
         let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();
@@ -438,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_rows_rids_the_disk_of_what_was_removed_and_takes_little_room() {
+    fn copying_compaction_reclaims_the_disk_space_of_deleted_rows() {
         let tmp = tempfile::tempdir().unwrap();
         let (_dir, tables) = open(tmp.path());
         let mut rng = Rng::new(9);
@@ -492,14 +495,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cuts_survive_their_encoding(from in 0usize..2, until: Vec<u8>) {
+        fn split_key_encoding_round_trips(from in 0usize..2, until: Vec<u8>) {
             let mut cuts = Cuts::default();
             cuts.0[Space::Hints as usize] = Cut { from, until: until.into() };
             prop_assert_eq!(Cuts::decode(cuts.encoded().into()), Some(cuts));
         }
 
         #[test]
-        fn the_parts_of_a_range_are_all_of_it(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
+        fn range_split_between_two_trees_covers_each_key_exactly_once(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
             let mut cuts = Cuts::default();
             cuts.0[0] = Cut { from: 1, until: until.into() };
             let within = |from: &[u8], to: &[u8]| key[..] >= *from && (to.is_empty() || key[..] < *to);

@@ -1,6 +1,6 @@
-//! Estimates of how much of the tables is stale: rows that later ones have replaced or removed.
+//! Estimates of the stale data in tables: rows that have been overwritten or deleted.
 //!
-//! A row's size is known only as it was written, and tables are compressed. So each space also keeps the ratio of the two.
+//! Only a row's uncompressed size is known, so each keyspace also tracks its compression ratio.
 
 use ::fjall::{AbstractTree, Error, Keyspace};
 
@@ -10,28 +10,28 @@ use super::moving::second_name;
 use super::{Space, Tables};
 use crate::base::rng::Rng;
 
-/// Stale bytes that are not worth a move, whatever their share.
+/// Below this many stale bytes, a copying compaction is not worthwhile, whatever their share of the data.
 const WORTHLESS: u64 = 1 << 20;
-/// About so many rows of a memtable are looked up at least, if it has them.
+/// The approximate minimum number of rows sampled from a memtable.
 const SAMPLES: usize = 64;
-/// Of a large memtable one in so many rows is looked up.
+/// The sampling rate for large memtables: one in this many rows.
 const SAMPLE_EVERY: usize = 16;
-/// A block of a table ends with the row that brings it to this size, before compression.
+/// The target size of a table block before compression.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
-/// What is stale in one space.
+/// The estimate of overwritten and deleted data in one keyspace.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Stale {
     /// Bytes of stale rows, before compression.
     bytes: u64,
     /// Bytes of the rows that were written into tables, before compression.
     written: u64,
-    /// What those took on disk.
+    /// The size of the `written` rows on disk, after compression.
     stored: u64,
 }
 
 impl Stale {
-    /// What the counts of the tables tell: each removal stands for an average row.
+    /// Estimates stale data from table metadata, assuming that each tombstone deletes a row of average size.
     pub fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Stale {
         let (mut stale, mut removals, mut items) = (Stale::default(), 0, 0);
         for tree in trees {
@@ -48,12 +48,12 @@ impl Stale {
         stale
     }
 
-    /// A move begins, which leaves all that is stale behind.
+    /// Resets the estimate when a copying compaction starts, since it will drop all stale rows.
     pub fn clear(&mut self) {
         self.bytes = 0;
     }
 
-    /// A merge has made the tables smaller by `bytes`.
+    /// Lowers the estimate after a merge has freed `bytes` on disk.
     pub fn shrink(&mut self, bytes: u64) {
         let before_compression = (bytes as f64 / self.ratio()) as u64;
         self.bytes = self.bytes.saturating_sub(before_compression);
@@ -65,7 +65,7 @@ impl Stale {
 }
 
 impl Tables {
-    /// Counts what the rows of a memtable make stale and what they take on disk, around their `ingestion`.
+    /// Runs `ingestion` for a memtable, and updates the stale byte estimate and the compression ratio.
     pub(super) fn count_stale(
         &self,
         space: Space,
@@ -88,7 +88,7 @@ impl Tables {
         let stored: u64 = self.trees_of(space).map(ingested).sum();
         let mut stale = self.stale[space as usize].lock();
         stale.bytes = stale.bytes.saturating_add(replaced);
-        // None, if a merge has taken the new table already.
+        // `stored` is 0 if a merge has already consumed the new table.
         if stored > 0 {
             stale.written = stale.written.saturating_add(written);
             stale.stored = stale.stored.saturating_add(stored);
@@ -96,7 +96,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Bytes in tables, before compression, that `count` rows replace or remove.
+    /// Estimates the uncompressed bytes in tables that `rows` overwrite or delete. `count` is the number of rows.
     pub fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
         sample(rows, count, |row| {
             let cuts = self.cuts.read();
@@ -109,26 +109,27 @@ impl Tables {
         })
     }
 
-    /// Whether so much is stale, `more` included, that moving rows is worth its while: the less room there is, the sooner. In a
-    /// store that is busy merging has a part in it as well.
+    /// Returns whether the stale bytes, plus `more`, justify a copying compaction. The threshold is lower with little free space,
+    /// and higher in a `busy` store, where merges also reclaim space.
     pub fn is_stale(&self, space: Space, more: u64, capacity: DiskCapacity, busy: bool) -> bool {
         if second_name(space).is_none() {
             return false;
         }
         let stale = *self.stale[space as usize].lock();
         let bytes = stale.bytes.saturating_add(more);
-        // Merging gets rid of most of it by itself, and a move writes all that is left: much stale is no trouble where there is room.
+        // Use a high threshold while space is plentiful: merges drop most stale rows anyway, and a copying compaction rewrites
+        // all live rows.
         let enough = self.stored(space).min(capacity.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
         if capacity.is_short() {
-            // The stale rows may be just those that could not be compressed.
+            // Ignore the compression ratio, since the stale rows may be the incompressible ones.
             bytes > enough.max(WORTHLESS / 4)
         } else {
             (bytes as f64 * stale.ratio()) as u64 > enough.max(WORTHLESS)
         }
     }
 
-    /// The share of a space's tables that is not stale, from 0 to 1.
+    /// Returns the estimated fraction of live data in a keyspace's tables.
     pub(super) fn live_share(&self, space: Space) -> f64 {
         let stale = *self.stale[space as usize].lock();
         let on_disk = stale.bytes as f64 * stale.ratio();
@@ -140,10 +141,10 @@ impl Tables {
     }
 }
 
-/// The sum of `bytes` over `count` rows, estimated from some of them.
+/// Estimates the sum of `bytes` over `count` rows by sampling.
 fn sample(rows: Rows, count: usize, bytes: impl Fn(Row) -> u64) -> u64 {
     let every = (count / SAMPLES).clamp(1, SAMPLE_EVERY);
-    // Not at even distances: keys often have the same number of rows each, and only one kind of row would be seen.
+    // Sample randomly: keys often have the same number of rows each, so a fixed stride could hit only one kind of row.
     let mut rng = Rng::new(count as u64);
     let taken = rows.filter(|_| rng.below(every as u64) == 0);
     let some: u64 = taken.map(bytes).sum();

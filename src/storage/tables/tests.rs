@@ -1,4 +1,4 @@
-//! The tables on a disk with little room, and the helpers that the tests of the tables share.
+//! Tests of the tables under low disk space, and shared test helpers.
 
 mod planted;
 
@@ -72,7 +72,7 @@ const ROOM_TO_MOVE: DiskCapacity = DiskCapacity {
     ..LITTLE
 };
 
-/// A directory in memory where there is such a place: these tests sync thousands of times.
+/// Creates a temporary directory, on tmpfs if available, because these tests sync thousands of times.
 pub fn quick_dir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm")
         .or_else(|_| tempfile::tempdir())
@@ -90,7 +90,7 @@ pub fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Key
     (db, trees)
 }
 
-/// Adds a run to a tree, past all checks.
+/// Ingests a sorted run into a tree, bypassing the limit on runs.
 pub fn add_run(tree: &Keyspace, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) {
     let mut ingestion = tree.start_ingestion().unwrap();
     for (key, value) in rows {
@@ -103,7 +103,7 @@ pub fn key(number: u64) -> Vec<u8> {
     number.to_be_bytes().to_vec()
 }
 
-/// A kilobyte that compresses to about a quarter.
+/// Returns a 1 KB value that compresses to about a quarter of its size.
 pub fn document(number: u64) -> Vec<u8> {
     noise(number, 200).repeat(5)
 }
@@ -126,7 +126,7 @@ fn bytes_below(path: &Path) -> u64 {
     fs::read_dir(path).unwrap().flatten().map(bytes).sum()
 }
 
-/// A disk of which a tenth is free, and that remembers the least room that it was seen to have.
+/// A simulated disk that starts 10% free and records its minimum observed free space.
 struct Disk {
     trees: PathBuf,
     capacity: u64,
@@ -173,7 +173,7 @@ fn tidy(tables: &Tables, capacity: DiskCapacity) {
 const DOCUMENTS: u64 = 20_000;
 const FREE: u64 = 3 << 20;
 
-/// A directory of version 0.2 with 20 MB of rows, compressed in tables of 256 KB.
+/// Creates a version 0.2 directory with 20 MB of rows in compressed tables of 256 KB.
 fn with_documents(path: &Path) -> (DataDir, Tables) {
     let mut dir = DataDir::open(path).unwrap();
     let (db, trees) = make_former_database(&dir.rows(), &Space::ALL);
@@ -190,7 +190,7 @@ fn remove_tenths(tables: &Tables, tenths: u64) {
 }
 
 #[test]
-fn deleting_any_share_of_compressed_rows_takes_little_room_and_frees_that_share() {
+fn deleting_compressed_rows_frees_disk_space_with_little_temporary_space() {
     for tenths in [1, 5, 10] {
         let tmp = quick_dir();
         let (_dir, tables) = with_documents(tmp.path());
@@ -222,7 +222,7 @@ fn deleting_any_share_of_compressed_rows_takes_little_room_and_frees_that_share(
 }
 
 #[test]
-fn merging_new_rows_with_compressed_ones_does_not_unpack_them() {
+fn merging_new_rows_into_compressed_tables_keeps_them_compressed() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());
     let before = tables.usage(LITTLE).disk_bytes;
@@ -242,7 +242,7 @@ fn merging_new_rows_with_compressed_ones_does_not_unpack_them() {
 }
 
 #[test]
-fn a_move_on_a_full_disk_waits_for_a_reader_that_keeps_its_tables() {
+fn compaction_on_a_nearly_full_disk_waits_for_a_reader_that_pins_old_tables() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());
     let disk = Disk::with_free(tmp.path(), FREE);
@@ -257,10 +257,10 @@ fn a_move_on_a_full_disk_waits_for_a_reader_that_keeps_its_tables() {
 }
 
 #[test]
-fn a_move_does_not_begin_before_enough_is_deleted_for_it_to_end() {
+fn copying_compaction_starts_only_with_enough_disk_space_to_finish() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
-    // One table, which can be dropped only when all of its rows have been moved.
+    // Write a single table, which can be dropped only after all its rows have been copied.
     flush(&tables, (0..DOCUMENTS).map(|n| (key(n), Some(document(n)))));
     let disk = Disk::with_free(tmp.path(), FREE);
     assert!(tables.usage(disk.capacity()).merge_bytes > FREE);
@@ -277,7 +277,7 @@ fn a_move_does_not_begin_before_enough_is_deleted_for_it_to_end() {
 }
 
 #[test]
-fn rewriting_a_few_compressed_rows_is_no_reason_to_move_all() {
+fn overwriting_few_compressed_rows_does_not_trigger_copying_compaction() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());
     let rewrite = |rows| flush(&tables, (0..rows).map(|n| (key(n), Some(document(n)))));
@@ -292,7 +292,7 @@ fn rewriting_a_few_compressed_rows_is_no_reason_to_move_all() {
 }
 
 #[test]
-fn without_room_flushes_end_before_the_list_of_tables_is_full_and_go_on_when_there_is_some() {
+fn flushes_on_a_full_disk_stop_before_the_manifest_overflows_and_resume_later() {
     let tmp = quick_dir();
     let (dir, tables) = open(tmp.path());
     let mut flushes = 0;
@@ -320,7 +320,7 @@ fn without_room_flushes_end_before_the_list_of_tables_is_full_and_go_on_when_the
 }
 
 #[test]
-fn runs_that_there_is_no_room_to_merge_are_moved() {
+fn copying_compaction_takes_over_when_a_merge_lacks_disk_space() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
     let rows = |numbers: std::ops::Range<u64>| numbers.map(|n| (key(n), Some(noise(n, 1_000))));
@@ -337,7 +337,7 @@ fn runs_that_there_is_no_room_to_merge_are_moved() {
 }
 
 #[test]
-fn letting_go_of_files_again_and_again_does_not_fill_the_list_of_tables() {
+fn repeated_file_cleanup_keeps_the_number_of_level_0_runs_bounded() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
     (0..MOST_RUNS + 10).for_each(|_| tables.let_go().unwrap());
@@ -345,7 +345,7 @@ fn letting_go_of_files_again_and_again_does_not_fill_the_list_of_tables() {
 }
 
 #[test]
-fn a_directory_with_too_many_runs_opens_with_all_rows_and_is_put_in_order() {
+fn manifest_with_too_many_runs_is_repaired_without_losing_rows() {
     const RUNS: u64 = 300;
     let tmp = quick_dir();
     let (dir, tables) = open(tmp.path());
@@ -377,7 +377,7 @@ fn a_directory_with_too_many_runs_opens_with_all_rows_and_is_put_in_order() {
 }
 
 #[test]
-fn tables_whose_list_is_gone_are_not_deleted() {
+fn missing_manifest_fails_the_open_without_deleting_tables() {
     for tree in ["0", "1"] {
         let tmp = quick_dir();
         flush(&open(tmp.path()).1, [(key(0), Some(key(1)))]);

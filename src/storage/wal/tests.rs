@@ -1,4 +1,4 @@
-//! The write-ahead log, whole and damaged.
+//! Tests of recovery from intact and corrupt write-ahead logs.
 
 use super::*;
 use crate::storage::Space;
@@ -6,7 +6,7 @@ use crate::storage::memtable::Row;
 
 const BOOT: u128 = 7;
 
-/// A write-ahead log's directory in a data directory, and what goes into it.
+/// A temporary data directory with a WAL directory.
 struct Place(tempfile::TempDir);
 
 impl Place {
@@ -33,7 +33,7 @@ impl Place {
     }
 }
 
-/// Appends the frames `numbers`: one row each, named so.
+/// Appends one single-row frame for each number, with the number as its key.
 fn append(wal: &Wal, numbers: std::ops::Range<u8>) {
     for number in numbers {
         append_one(wal, number).unwrap();
@@ -49,7 +49,7 @@ fn rotate(wal: &Wal) -> Marker {
     wal.rotate(&mut wal.writer()).unwrap().0
 }
 
-/// The numbers of all rows, each of which must be whole.
+/// Returns the keys of all recovered rows, asserting that their values are intact.
 fn rows(found: &Recovered) -> Vec<u8> {
     let rows = found
         .sealed
@@ -73,7 +73,7 @@ fn is_damage(found: Result<Recovered, OpenError>) -> bool {
 }
 
 #[test]
-fn what_was_appended_is_read_back_over_segments_and_lives() {
+fn appended_frames_are_recovered_across_segments_and_restarts() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..3);
@@ -109,7 +109,7 @@ fn what_was_appended_is_read_back_over_segments_and_lives() {
 }
 
 #[test]
-fn a_spare_segment_that_comes_too_late_is_not_used() {
+fn rotation_works_with_and_without_a_precreated_segment() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     wal.prepare().unwrap();
@@ -132,7 +132,7 @@ fn a_spare_segment_that_comes_too_late_is_not_used() {
 }
 
 #[test]
-fn a_wal_cut_anywhere_has_every_whole_frame_before_the_cut() {
+fn truncated_wal_recovers_every_complete_frame() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     let mut ends = vec![wal.writer().len() as usize];
@@ -155,7 +155,7 @@ fn a_wal_cut_anywhere_has_every_whole_frame_before_the_cut() {
             (0..whole).collect::<Vec<_>>(),
             "cut at {at}"
         );
-        // The torn tail is gone, so that the next segment follows on.
+        // Recovery truncates the torn tail, so that the next segment follows without a gap.
         assert_eq!(
             fs::metadata(place.segment(1)).unwrap().len() as usize,
             ends[usize::from(whole)]
@@ -164,7 +164,7 @@ fn a_wal_cut_anywhere_has_every_whole_frame_before_the_cut() {
 }
 
 #[test]
-fn a_flipped_bit_is_a_torn_tail_at_the_end_and_damage_anywhere_else() {
+fn flipped_bit_fails_recovery_unless_it_is_in_the_last_frame() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..4);
@@ -189,7 +189,7 @@ fn a_flipped_bit_is_a_torn_tail_at_the_end_and_damage_anywhere_else() {
 }
 
 #[test]
-fn a_power_cut_may_take_what_was_not_synced_and_nothing_else() {
+fn recovery_accepts_a_gap_only_in_unsynced_frames_after_a_reboot() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..2);
@@ -238,7 +238,7 @@ fn a_power_cut_may_take_what_was_not_synced_and_nothing_else() {
 }
 
 #[test]
-fn frames_in_the_order_of_their_numbers_or_none() {
+fn missing_misnamed_or_truncated_inner_segment_fails_recovery() {
     let make = || {
         let place = Place::new();
         let wal = place.begin(&Recovered::none());
@@ -269,7 +269,7 @@ fn frames_in_the_order_of_their_numbers_or_none() {
 }
 
 #[test]
-fn what_the_tables_have_is_not_read_again_even_if_it_is_damaged() {
+fn recovery_skips_flushed_segments_even_if_they_are_corrupt() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..2);
@@ -295,7 +295,7 @@ fn what_the_tables_have_is_not_read_again_even_if_it_is_damaged() {
 }
 
 #[test]
-fn a_frame_of_which_a_part_was_written_is_not_there() {
+fn recovery_discards_a_partially_written_frame() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..2);
@@ -314,7 +314,7 @@ fn a_frame_of_which_a_part_was_written_is_not_there() {
 }
 
 #[test]
-fn what_looks_like_a_frame_inside_of_a_value_is_none() {
+fn frame_embedded_in_a_value_is_not_replayed() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..1);
@@ -329,9 +329,9 @@ fn what_looks_like_a_frame_inside_of_a_value_is_none() {
     assert!(rows(&other.recover().unwrap()).is_empty());
 }
 
-/// Once a sync has failed, the kernel takes what it could not write for written.
+/// After a failed sync the kernel marks the unwritten pages clean, so another sync would not write them.
 #[test]
-fn what_is_read_back_counts_as_synced_only_when_it_was_written_anew() {
+fn recovery_rewrites_segments_unless_the_machine_has_rebooted() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..3);

@@ -1,5 +1,5 @@
-//! A small S3 service on loopback with one bucket, `store`, and faults on request. It checks the access key, and requires
-//! checksums as with Object Lock. It checks no signatures: `benches/backup.py` runs against a real server.
+//! A mock S3 service on loopback with one bucket, `store`, and fault injection. It checks the access key and requires checksums,
+//! as Object Lock does. It does not verify signatures; `benches/backup.py` covers those with a real server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -27,11 +27,11 @@ pub struct Request {
 }
 
 pub enum Fault {
-    /// Answers with a status and an error code, and does nothing.
+    /// Responds with this HTTP status and error code without executing the request.
     Refuse(u16, &'static str),
-    /// Does what was asked, and closes the connection in the middle of the response.
+    /// Executes the request, and closes the connection in the middle of the response.
     HangUp,
-    /// Answers 200 with this body, and does nothing.
+    /// Responds with status 200 and this body without executing the request.
     Answer(String),
 }
 
@@ -43,7 +43,7 @@ pub struct State {
     /// Open multipart uploads by key, with their parts.
     pub uploads: BTreeMap<String, BTreeMap<u16, Vec<u8>>>,
     pub largest_request: usize,
-    /// Replaces the attribute that names Amazon's namespace.
+    /// Overrides the `xmlns` attribute of XML responses.
     pub namespace: Option<&'static str>,
     hook: Option<Hook>,
     stopped: bool,
@@ -92,7 +92,7 @@ impl Mock {
         self.state.lock()
     }
 
-    /// Shows every request from now on to `hook` first.
+    /// Passes every subsequent request to `hook`, which may inject a fault.
     pub fn intercept(&self, hook: impl FnMut(&mut Request) -> Option<Fault> + Send + 'static) {
         self.state().hook = Some(Box::new(hook));
     }
@@ -126,7 +126,7 @@ fn serve(stream: impl Read + Write, state: &Mutex<State>) -> io::Result<()> {
         let (status, body) = match fault {
             Some(Fault::Refuse(status, code)) => error(status, code, &request),
             Some(Fault::Answer(ref body)) => (200, body.clone().into_bytes()),
-            // As a proxy it tunnels to itself.
+            // When used as a proxy, the mock serves the tunnelled requests itself.
             _ if request.method == "CONNECT" => (200, Vec::new()),
             _ => state.lock().answer(request),
         };
@@ -175,7 +175,7 @@ fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     }))
 }
 
-/// Quotes the request, as Amazon does when a signature is wrong.
+/// Builds an error response that quotes the request, as S3 does for a wrong signature.
 fn error(status: u16, code: &str, request: &Request) -> (u16, Vec<u8>) {
     (
         status,

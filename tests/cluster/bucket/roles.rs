@@ -9,7 +9,8 @@ use crate::process::Cluster;
 const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
 const ENABLED: (&str, &str) = ("AWS_EC2_METADATA_DISABLED", "false");
 
-/// A node without a key. Both endpoints that have a default point at `issuer`, whatever the node chooses.
+/// Starts a node without an access key. The metadata and STS endpoints both point to the mock `issuer`, so no default is
+/// contacted.
 fn without_key(bucket: &Mock, issuer: &Mock, variables: &[(&str, &str)]) -> Cluster {
     Cluster::placed(1, &["--loglevel", "debug"], |node| {
         use_bucket(node, bucket);
@@ -36,7 +37,7 @@ fn has_header(request: &Request, start: &str) -> bool {
     request.head.iter().any(|line| line.starts_with(start))
 }
 
-/// Makes `issuer` a metadata service. `issue` gets the number of the request for credentials.
+/// Makes `issuer` act as an EC2 metadata service. `issue(n)` produces the response to the n-th credentials request.
 fn serve_metadata(issuer: &Mock, version: u8, issue: fn(usize) -> Fault) {
     let mut count = 0;
     issuer.intercept(move |request| {
@@ -69,7 +70,7 @@ fn refuse_reuse(bucket: &Mock, code: &'static str) {
 }
 
 #[test]
-fn the_credentials_of_an_instance_are_renewed_within_a_backup() {
+fn instance_role_credentials_are_renewed_during_a_backup() {
     let [bucket, issuer] = [(); 2].map(|()| Mock::start(None));
     // The metadata service must be reached without the proxy.
     let cluster = without_key(
@@ -106,7 +107,7 @@ fn the_credentials_of_an_instance_are_renewed_within_a_backup() {
 }
 
 #[test]
-fn no_role_is_used_when_it_is_disabled_or_half_a_key_is_given() {
+fn the_instance_role_is_not_used_if_disabled_or_if_an_access_key_id_is_set() {
     let [bucket, issuer] = [(); 2].map(|()| Mock::start(None));
     serve_metadata(&issuer, 2, |count| json(count, 3000));
     for variables in [&[][..], &[ENABLED, ("AWS_ACCESS_KEY_ID", ACCESS_KEY)]] {
@@ -116,7 +117,7 @@ fn no_role_is_used_when_it_is_disabled_or_half_a_key_is_given() {
 }
 
 #[test]
-fn a_pod_presents_the_current_contents_of_its_token_file() {
+fn container_and_web_identity_credentials_reread_their_token_file() {
     let [bucket, issuer] = [(); 2].map(|()| Mock::start(None));
     issuer.intercept(|request| {
         let form = "Action=AssumeRoleWithWebIdentity&Version=2011-06-15&RoleArn=shop&RoleSessionName=redynamo&WebIdentityToken=hush2";

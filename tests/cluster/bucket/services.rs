@@ -1,4 +1,4 @@
-//! Services that differ from Amazon's, and proxies on the way to them.
+//! S3-compatible services other than Amazon's, and HTTP proxies.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::{cluster, fails, fill_large, names, succeeds, use_bucket};
 use crate::process::Cluster;
 
 #[test]
-fn responses_are_read_in_any_namespace() {
+fn s3_responses_are_parsed_in_any_xml_namespace() {
     let bucket = Mock::start(None);
     let cluster = cluster(1, &bucket, &[]);
     let node = &cluster.nodes[0];
@@ -70,7 +70,7 @@ fn a_self_signed_certificate_must_be_trusted_and_name_the_host() {
 }
 
 #[test]
-fn requests_use_the_proxy_of_their_scheme() {
+fn s3_requests_use_the_proxy_for_their_url_scheme() {
     let [bucket, right, wrong] = [(); 3].map(|()| Mock::start(None));
     let cluster = Cluster::placed(1, &[], |node| {
         use_bucket(node, &bucket);
@@ -82,7 +82,7 @@ fn requests_use_the_proxy_of_their_scheme() {
     assert_eq!(right.data_files().len(), 1);
 }
 
-/// Only reads settings: nothing is contacted.
+/// Returns the proxy that `variables` select for `url`, without opening a connection.
 fn proxy_for(url: &str, variables: &str) -> Option<String> {
     let pairs = variables.split(';').filter_map(|pair| pair.split_once('='));
     let sources = Sources {

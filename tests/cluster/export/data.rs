@@ -1,4 +1,4 @@
-//! Data of all types, random changes to it, and its comparison through ordinary commands.
+//! Generates data of all types, changes it randomly, and compares it between servers.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use redynamo::base::rng::Rng;
 
 use crate::wire::{Value, Wire, request};
 
-/// Settings under which a busy machine does not look like a failure.
+/// Long timeouts that prevent false failure detection on a busy machine.
 pub const PATIENT: &[&str] = &[
     "--peer-timeout-ms",
     "10000",
@@ -18,7 +18,7 @@ pub const PATIENT: &[&str] = &[
 
 pub const LIBRARY: &str = "#!lua name=one\nredis.register_function('one', function() return 1 end)";
 
-/// `#` is a digit that varies a name or a number, `@` a stream id near the last. Commands may fail.
+/// Command templates: `#` becomes a random digit and `@` a recent stream id. The commands may fail.
 const CHANGES: &str = "SET text:# v#; SET text:# v# EX 900#; APPEND text:# x; INCRBY number:# #; SETBIT bits ## 1; \
     PFADD visitors u###; DEL text:#; RENAME text:# text:#; MOVE text:# 3; MSET text:# a number:# #; \
     HSET hash f## v#; HINCRBY hash n# #; HDEL hash f## f##; HSET hash:# f# v; HDEL hash:# f# f# f#; EXPIRE hash:# 900#; \
@@ -50,7 +50,7 @@ impl Writer {
         }
     }
 
-    /// Large values beside small ones, in two databases.
+    /// Writes large and small values to two databases.
     pub fn fill(&mut self, wire: &mut Wire) {
         let mut lines = vec![format!("SET large {}", "text,".repeat(150_000))];
         let many = |each: fn(u64) -> String| (1..=600).map(each).collect::<String>();
@@ -107,7 +107,7 @@ pub fn send(wire: &mut Wire, lines: &[String]) -> Vec<Value> {
     )
 }
 
-/// Waits until the keys have expired that were given milliseconds to live.
+/// Waits for the keys with millisecond TTLs to expire.
 pub fn let_expire() {
     std::thread::sleep(std::time::Duration::from_millis(110));
 }
@@ -136,7 +136,7 @@ pub fn assert_same(one: u16, other: u16) {
     }
 }
 
-/// All that commands show of a key, in a form that is the same for all servers.
+/// Returns a key's contents in a form that can be compared across servers.
 pub fn value(wire: &mut Wire, key: &str) -> Vec<String> {
     let sorted = |mut lines: Vec<String>| {
         lines.sort();

@@ -1,4 +1,4 @@
-//! Snapshots as files.
+//! Exports to RDB files.
 
 use std::fs;
 use std::io::Write;
@@ -44,7 +44,7 @@ fn assert_refused(run: &Output, why: &str) {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_are() {
+fn an_export_is_complete_with_one_node_down_and_fails_with_two_down() {
     let probe = Redis::start(&[]);
     let mut cluster = Cluster::of(4, PATIENT);
     let port = cluster.nodes[0].port;
@@ -74,13 +74,13 @@ fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_file_has_no_write_without_those_acknowledged_before_it() {
+fn an_export_that_contains_a_write_contains_all_earlier_acknowledged_writes() {
     const COUNTERS: usize = 16;
     let cluster = Cluster::of(3, PATIENT);
     let port = cluster.nodes[0].port;
     let dir = tempfile::tempdir().unwrap();
     let mut wire = cluster.nodes[1].wire();
-    // With keys in all partitions, taking the snapshots lasts for many writes.
+    // Put keys in all partitions, so that many writes overlap the export.
     wire.say(&format!(
         "MSET{}",
         (0..2000)
@@ -113,7 +113,7 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_file_has_only_whole_steps() {
+fn an_export_never_contains_a_partial_mset() {
     let (cluster, dir) = (Cluster::of(5, PATIENT), tempfile::tempdir().unwrap());
     let keys = |client: usize, value: &str| {
         String::from_iter((0..64).map(|n| format!(" {client}:{n}{value}")))
@@ -150,7 +150,7 @@ fn a_file_has_only_whole_steps() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other() {
+fn redis_cli_rdb_gets_all_keys_in_standalone_mode_and_one_shard_in_cluster_mode() {
     let modes: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {
         node.words.extend([
@@ -185,7 +185,7 @@ fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other()
 }
 
 #[test]
-fn the_version_is_the_oldest_that_holds_the_data_and_an_older_one_says_what_it_drops() {
+fn export_picks_the_oldest_sufficient_rdb_version_or_reports_dropped_data() {
     let cluster = Cluster::of(1, &[]);
     let piped = |words| export(cluster.nodes[0].port, Path::new("-"), words);
     let mut wire = cluster.nodes[0].wire();
@@ -210,7 +210,7 @@ fn the_version_is_the_oldest_that_holds_the_data_and_an_older_one_says_what_it_d
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named() {
+fn listpack_lengths_are_encoded_for_the_requested_rdb_version() {
     let probe = Redis::start(&["--rdbcompression", "no"]);
     let cluster = Cluster::of(1, PATIENT);
     let port = cluster.nodes[0].port;
@@ -249,7 +249,7 @@ fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named
 }
 
 #[test]
-fn an_export_takes_tls_and_a_user_and_fails_in_one_line() {
+fn export_supports_tls_and_acl_users_and_reports_errors_in_one_line() {
     let certificates = Certificates::new();
     let (node, tls_port) = certificates.node(&["--tls-auth-clients", "no"]);
     let users = [
@@ -313,7 +313,7 @@ fn an_export_takes_tls_and_a_user_and_fails_in_one_line() {
     );
 }
 
-/// The port of a mock that announces a snapshot of 18 bytes.
+/// Starts a mock node that announces 18 bytes and then sends `snapshot`. Returns its port.
 fn node_that_sends(snapshot: &'static [u8]) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();

@@ -1,4 +1,4 @@
-//! Payloads between a node and a Redis, in both directions.
+//! `DUMP`, `RESTORE` and `MIGRATE` between redynamo and Redis, in both directions.
 
 use std::net::TcpListener;
 
@@ -18,7 +18,7 @@ fn payload(reply: Value) -> Vec<u8> {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn keys_and_functions_of_a_redis_move_in_and_out_again() {
+fn keys_and_functions_migrate_from_redis_and_back() {
     let redis = Redis::start(&[]);
     let cluster = Cluster::of(3, PATIENT);
     Writer::new(redis.knows("HEXPIRE") && !redis.is_valkey()).fill(&mut redis.wire());
@@ -68,7 +68,7 @@ fn keys_and_functions_of_a_redis_move_in_and_out_again() {
 }
 
 #[test]
-fn a_key_stays_when_the_target_refuses_it_and_a_login_is_not_shared() {
+fn a_refused_migrate_keeps_the_key_and_credentials_are_not_reused() {
     let source = Cluster::of(1, &[]);
     let target = Cluster::of(1, &["--user", "app on >pw +migrate ~app:*"]);
     let mut here = source.nodes[0].wire();
@@ -154,7 +154,7 @@ fn a_write_during_a_migration_is_never_lost() {
 }
 
 #[test]
-fn migrate_speaks_tls_when_the_cluster_does_also_from_scripts_and_transactions() {
+fn migrate_honours_tls_cluster_even_in_scripts_and_transactions() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--tls-cluster", "yes"]);
     let mut wire = node.wire();

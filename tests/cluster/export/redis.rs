@@ -1,4 +1,4 @@
-//! A real server: the one that `REDYNAMO_EXPORT_TO` names, or `redis-server`.
+//! Runs the Redis server that receives exports: `REDYNAMO_EXPORT_TO`, or `redis-server` by default.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -15,7 +15,7 @@ pub struct Redis {
     dir: TempDir,
 }
 
-/// The server, or a program that comes with it, such as `cli`.
+/// Returns a command for a Redis program, such as `redis-cli` for `"cli"`.
 pub fn tool(name: &str) -> Command {
     let server = std::env::var("REDYNAMO_EXPORT_TO").unwrap_or_else(|_| "redis-server".to_owned());
     Command::new(format!("{}{name}", server.strip_suffix("server").unwrap()))
@@ -50,7 +50,7 @@ impl Redis {
         redis
     }
 
-    /// Checks a file with `redis-check-rdb`, and starts with it.
+    /// Checks a file with `redis-check-rdb`, and starts a Redis that loads it.
     pub fn load(file: &Path) -> Redis {
         let checked = tool("check-rdb").arg(file).output().unwrap();
         let said = String::from_utf8_lossy(&checked.stdout);

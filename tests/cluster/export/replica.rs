@@ -1,4 +1,4 @@
-//! A Redis that is told `REPLICAOF` a node.
+//! A Redis server that replicates from a node with `REPLICAOF`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
@@ -11,7 +11,8 @@ use crate::process::{Cluster, Node, eventually, signal};
 use crate::users::ok;
 use crate::wire::Value;
 
-/// Waits until the replica has all that was written. That may take until the end of the round after the first mark.
+/// Waits until the replica has all earlier writes. Uses several markers, because a write can arrive one replication round after a
+/// later marker.
 fn catch_up(node: &Node, redis: &Redis) {
     static MARK: AtomicU64 = AtomicU64::new(0);
     for _ in 0..3 {
@@ -35,10 +36,10 @@ fn assert_follows(node: &Node, redis: &Redis) {
     );
 }
 
-/// `REDYNAMO_FUZZ` says how many changes are made.
+/// `REDYNAMO_FUZZ` sets the number of random writes.
 #[test]
 #[ignore = "needs redis-server"]
-fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies() {
+fn a_redis_replica_receives_every_change_and_resyncs_when_a_node_dies() {
     let redis = Redis::start(&[]);
     let mut cluster = Cluster::of(3, PATIENT);
     let mut writer = Writer::new(redis.knows("HEXPIRE"));
@@ -74,7 +75,7 @@ fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_small_change_to_a_large_collection_is_sent_as_one() {
+fn a_small_change_to_a_large_collection_is_replicated_incrementally() {
     let redis = Redis::start(&[]);
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
@@ -114,7 +115,7 @@ fn a_small_change_to_a_large_collection_is_sent_as_one() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_replica_follows_over_tls_for_as_long_as_its_user_may() {
+fn a_redis_replica_syncs_over_tls_until_its_user_loses_psync_permission() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--user", "out on >pw +psync +replconf +ping"]);
     let port = port.to_string();

@@ -1,4 +1,4 @@
-//! A new node on a directory that Redis has left.
+//! The first start of a node in a directory that contains Redis' RDB or AOF files.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +19,7 @@ const TWO_PARTS: &[u8] = b"file base seq 1 type b\nfile more seq 1 type i\n";
 
 type Files<'a> = Vec<(&'a str, Vec<u8>)>;
 
-/// A snapshot in which the key `k` is `rdb`.
+/// Returns an RDB file in which key `k` has the value `rdb`.
 fn rdb() -> Vec<u8> {
     let body = b"REDIS0009\xfe\x00\x00\x01k\x03rdb\xff";
     [&body[..], &crc64(body).to_le_bytes()].concat()
@@ -58,7 +58,7 @@ fn assert_untouched(node: &Node, files: &Files) {
     }
 }
 
-/// Settings, files, and the value of `k` that results.
+/// Returns the test cases: flags, files in the data directory, and the expected value of `k`.
 fn choices() -> Vec<(&'static str, Files<'static>, Value)> {
     let dump = || vec![("dump.rdb", rdb())];
     let single = |bytes| vec![("appendonly.aof", bytes)];
@@ -92,7 +92,7 @@ fn choices() -> Vec<(&'static str, Files<'static>, Value)> {
 }
 
 #[test]
-fn the_settings_choose_the_file_and_it_is_left_alone() {
+fn settings_select_which_redis_file_is_loaded_and_no_file_is_modified() {
     let dir = tempfile::tempdir().unwrap();
     let mut started = Vec::new();
     for (nth, (flags, files, value)) in choices().into_iter().enumerate() {
@@ -111,7 +111,7 @@ fn the_settings_choose_the_file_and_it_is_left_alone() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn redis_makes_the_same_choices() {
+fn redis_loads_the_same_file_as_redynamo_for_the_same_settings() {
     for (flags, files, value) in choices() {
         let dir = tempfile::tempdir().unwrap();
         let place = node_with(dir.path(), "redis", "", &files);
@@ -144,13 +144,13 @@ fn all_types_are_loaded_from_the_files_of_a_real_server() {
     }
 }
 
-/// A node that was killed while it loaded `count` increments and pushes; `None` if it was faster.
+/// Kills a node while it loads an AOF of `count` increments and pushes. Returns `None` if loading finished first.
 fn killed_while_loading(parent: &Path, count: usize) -> Option<Node> {
     let files = vec![(
         "appendonly.aof",
         aof("INCR count; RPUSH list x").repeat(count),
     )];
-    // None of these restrictions applies to the load.
+    // These restrictions on clients must not affect loading the AOF.
     let flags = "--appendonly yes --requirepass hush --rename-command INCR other --maxclients 2";
     let mut node = node_with(parent, &format!("node-{count}"), flags, &files);
     let wal = node.dir.join("journal");
@@ -192,7 +192,7 @@ fn an_interrupted_load_starts_over_and_a_finished_one_is_not_repeated() {
 }
 
 #[test]
-fn a_file_that_cannot_be_loaded_whole_stops_the_node_and_nothing_of_it_is_kept() {
+fn a_corrupt_redis_file_stops_startup_and_leaves_no_partial_data() {
     let dir = tempfile::tempdir().unwrap();
     let mut flipped = rdb();
     flipped[16] ^= 1;
@@ -247,14 +247,14 @@ fn a_file_that_cannot_be_loaded_whole_stops_the_node_and_nothing_of_it_is_kept()
         );
         assert_untouched(&node, &files);
     }
-    // The last attempt has written `k`.
+    // The last failed load wrote `k`, which must not survive.
     let mut node = node_with(dir.path(), "node", AOF, &Vec::new());
     fs::remove_file(node.dir.join(MANIFEST)).unwrap();
     assert_eq!(node.serve().wire().say("DBSIZE").int(), 0);
 }
 
 #[test]
-fn only_a_founder_loads_and_a_member_that_lost_its_store_returns_without_the_file() {
+fn only_a_node_that_founds_a_cluster_loads_redis_files() {
     let plant = |node: &mut Node| {
         fs::create_dir_all(&node.dir).unwrap();
         fs::write(
@@ -279,7 +279,7 @@ fn only_a_founder_loads_and_a_member_that_lost_its_store_returns_without_the_fil
 }
 
 #[test]
-fn limits_for_clients_do_not_apply_and_the_settings_of_the_node_do() {
+fn loading_an_aof_ignores_client_limits_but_honours_other_settings() {
     let dir = tempfile::tempdir().unwrap();
     let log = aof(&format!(
         "SELECT 20; HSET h a 1; SET k {}",
@@ -294,7 +294,7 @@ fn limits_for_clients_do_not_apply_and_the_settings_of_the_node_do() {
 }
 
 #[test]
-fn a_directory_of_an_earlier_release_loads_nothing() {
+fn an_rdb_file_in_a_data_directory_of_an_earlier_release_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     unpack("data-2-d12b6ca.tar.gz", dir.path());
     let mut node = node_with(dir.path(), "frozen", "", &vec![("dump.rdb", rdb())]);

@@ -1,4 +1,4 @@
-//! Data of all types, a client that keeps changing it, and the comparison of both sides through ordinary commands.
+//! Generates source data of all types, changes it continuously, and compares source and target.
 
 use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::thread::{JoinHandle, sleep, spawn};
@@ -11,7 +11,7 @@ use super::rig::Redis;
 use crate::process::Node;
 use crate::wire::{Value, Wire, request};
 
-/// The keys of one user. `@` stands for a name that puts them all into one slot, `#` for a number.
+/// The number of keys that `USER` creates. In the templates, `@` is a per-user key prefix and `#` a number.
 const KEYS_OF_USER: usize = 10;
 const USER: &str = "SET @name somebody-#; SET @visits #; SET @session token-# EX 90000; SETBIT @days 77 1; \
     PFADD @seen a #; HSET @profile age # town Springfield; SADD @tags 1 #; ZADD @scores 0.1 a # b; \
@@ -25,7 +25,7 @@ const CHANGES: &str = "INCR @visits; INCRBY @visits #; APPEND @name x; SETEX @se
     RENAME @session @old; SUNIONSTORE @all @tags @none; MSET @a # @b #; DEL @a @old; SET @lock # NX PX 50000000; \
     EVAL redis.call('incr',KEYS[1]) 1 @visits";
 
-/// Values at the edges of their encodings, and streams in odd states. Servers refuse the commands that they lack.
+/// Values at encoding boundaries, and streams in unusual states. Older servers reject some of these commands.
 const ODD: &str = "SET @empty ; SADD @short 1 -300; SADD @wide 1 -70000 9223372036854775807; \
     RPUSH @numbers 0 12 127 128 -1 -4096 4095 -32768 8388607 -8388609 2147483648 -9223372036854775808 007; \
     ZADD @edges inf a -inf b 1e-300 c 1.7976931348623157e308 d; GEOADD @places 13.36 38.11 a; \
@@ -167,7 +167,7 @@ const UNSETTABLE: &str = "radix-tree-keys radix-tree-nodes seen-time active-time
     pids-tracked iids-tracked iids-added iids-duplicates nacked-count";
 const SINCE_7: &str = "max-deleted-entry-id entries-added recorded-first-entry-id entries-read";
 
-/// What an AOF does not record.
+/// Stream fields that an AOF does not record.
 pub const NOT_LOGGED: &[&str] = &["entries-read"];
 
 /// Checks that a node has the same keys as the sources, with the same contents and expiries.
@@ -262,7 +262,7 @@ fn read(key: &str, kind: &str) -> Vec<u8> {
     }
 }
 
-/// A reply without what may differ: the order of members, the spelling of scores, and skipped fields.
+/// Normalizes a reply for comparison: member order, score formatting and `skipped` fields are ignored.
 fn canonical(kind: &str, value: &Value, skipped: &[Value]) -> Vec<String> {
     let Value::Many(items) = value else {
         return vec![if let Value::Text(bytes) = value {

@@ -1,4 +1,4 @@
-//! Imports from RDB files and AOFs, sound and broken.
+//! Imports from valid and corrupt RDB and AOF files.
 
 use std::fs;
 use std::io::Read;
@@ -21,7 +21,7 @@ pub fn aof(lines: &str) -> Vec<u8> {
 }
 
 #[test]
-fn an_import_that_leaves_data_out_fails_unless_that_is_accepted() {
+fn an_import_that_skips_data_fails_without_the_partial_flag() {
     let target = Cluster::of(1, &[]);
     let node = &target.nodes[0];
     for (key, rest, error, named) in [
@@ -69,7 +69,7 @@ fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_aof_is_replayed_with_and_without_an_rdb_head() {
+fn an_aof_is_replayed_with_and_without_an_rdb_preamble() {
     for head in ["yes", "no"] {
         let words = [
             "--appendonly",
@@ -83,13 +83,13 @@ fn an_aof_is_replayed_with_and_without_an_rdb_head() {
         let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
         source.wire().say("CONFIG SET aof-timestamp-enabled yes");
         fill(sources, 300);
-        // Rewritten as commands, pending entries that were deleted are lost to Redis as well.
+        // An AOF rewritten as commands loses pending stream entries that were deleted, even in Redis.
         source.run("DEL user:0:gaps user:0:trimmed user:0:drained; BGREWRITEAOF");
         eventually("the AOF is rewritten", || {
             source.info("aof_rewrite_in_progress") == "0"
         });
         change(sources, 300, 1000);
-        // Redis 6.2 looks at its clock again when it logs an expiry.
+        // Redis 6.2 rereads its clock when it logs a relative expiry, so set absolute ones.
         for key in source
             .run("KEYS *")
             .items()
@@ -110,7 +110,7 @@ fn an_aof_is_replayed_with_and_without_an_rdb_head() {
 }
 
 #[test]
-fn nothing_expires_during_a_replay_and_a_cut_transaction_is_left_out() {
+fn aof_replay_defers_expiry_and_skips_a_truncated_transaction() {
     let target = Cluster::of(1, &[]);
     let (node, ours) = (&target.nodes[0], &mut target.nodes[0].wire());
     let log = "SET kept 1 PXAT 1000; INCR kept; PEXPIREAT kept 4000000000000; SET gone 1 PXAT 1000; INCR gone; \
@@ -131,7 +131,7 @@ fn nothing_expires_during_a_replay_and_a_cut_transaction_is_left_out() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn what_does_not_fit_is_named_and_stops_nothing() {
+fn a_partial_import_lists_and_skips_keys_that_exceed_the_targets_limits() {
     let source = Redis::start(&["--databases", "32"]);
     let target = Cluster::of(1, &["--proto-max-bulk-len", "1mb"]);
     let (node, long) = (&target.nodes[0], "x".repeat(70_000));
@@ -170,7 +170,7 @@ fn what_does_not_fit_is_named_and_stops_nothing() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
+fn a_corrupt_import_file_or_a_full_disk_leaves_existing_keys_intact() {
     let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let (node, ours) = (&target.nodes[0], &mut target.nodes[0].wire());
@@ -206,7 +206,7 @@ fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_reader_notices_every_cut_and_every_changed_byte() {
+fn the_rdb_reader_detects_truncation_and_corrupted_bytes() {
     let source = Redis::start(&["--rdbcompression", "no"]);
     fill(from_ref(&source), 10);
     source.run("DEL user:0:hash user:0:set user:0:zset user:0:list user:0:stream user:1:lengths user:2:long");
@@ -226,13 +226,14 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
             )
         });
         for _ in 0..5000 {
-            // Versions before 5 have no checksum, so the header stays.
+            // Do not corrupt the header: RDB versions before 5 have no checksum.
             let (mut bytes, at) = (
                 sound.clone(),
                 9 + rng.below(sound.len() as u64 - 9) as usize,
             );
             bytes[at] ^= 1 + rng.below(255) as u8;
-            // An early end before eight zeros reads as a snapshot without a checksum, with bytes left over.
+            // A byte changed to the EOF opcode before eight zeros parses as a shorter file without a checksum, so compare
+            // lengths.
             assert_ne!(read(&bytes).ok(), Some(bytes.len() as u64), "{at}");
         }
         source.run("CONFIG SET rdbcompression yes");
@@ -241,7 +242,7 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn trims_with_a_limit_are_replayed_from_a_log_and_from_a_server() {
+fn stream_trims_with_limit_are_imported_from_an_aof_and_from_a_live_server() {
     let source = Redis::start(&["--appendonly", "yes", "--stream-node-max-entries", "2"]);
     let [following, loading] = [(); 2].map(|()| Cluster::of(1, &[]));
     let importer = Importer::start(&source.url(), &following.nodes[0], "").caught_up();
@@ -265,7 +266,7 @@ fn trims_with_a_limit_are_replayed_from_a_log_and_from_a_server() {
 }
 
 #[test]
-fn the_end_mark_of_a_diskless_transfer_is_no_damage_and_compression_is_named() {
+fn import_accepts_a_diskless_sync_eof_marker_and_reports_bzip2_files() {
     let target = Cluster::of(1, &[]);
     let node = &target.nodes[0];
     let import = |name: &str, parts: &[&[u8]]| {
@@ -313,7 +314,7 @@ fn a_gzip_file_is_read_unless_it_is_damaged() {
 }
 
 #[test]
-fn the_forms_that_redis_8_logs_are_replayed() {
+fn aof_commands_in_redis_8_syntax_are_replayed() {
     let target = Cluster::of(1, &[]);
     let node = &target.nodes[0];
     let import = |log: &str, words| {

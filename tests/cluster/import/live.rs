@@ -15,7 +15,7 @@ fn load() -> (usize, usize) {
     )
 }
 
-/// Few partitions are taken over sooner.
+/// Starts three nodes. The default run uses few partitions, which speeds up failover.
 fn three_nodes() -> Cluster {
     Cluster::of(
         3,
@@ -64,7 +64,7 @@ fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
     }
     target.nodes[0].kill();
     let importer = importer.caught_up();
-    // Repairing a node yields to clients, so the load drops once the import has caught up.
+    // Client load throttles repair, so reduce it before restarting the node.
     writer.stop();
     let writer = Writer::start(&sources, keys, rate.min(100));
     target.nodes[0].serve();
@@ -103,7 +103,7 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
     eventually("it is in sync", || {
         replica.info("master_link_status") == "up"
     });
-    // It takes over only the slots that it knows its primary to have.
+    // A Redis replica takes over only those of its primary's slots that it knows about.
     eventually("it knows all slots", || {
         replica
             .run("CLUSTER INFO")
@@ -111,7 +111,7 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
             .contains("slots_ok:16384")
     });
     let importer = Importer::start(&url, &target.nodes[0], "").caught_up();
-    // The key lies in slot 3300.
+    // Key `b` hashes to slot 3300, on the first primary.
     sources[0].run("RPUSH b before; WAIT 2 0");
     sources[0].kill();
     replica.run("CLUSTER FAILOVER TAKEOVER");
@@ -131,7 +131,7 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
+fn imported_writes_held_only_by_a_dead_node_are_not_duplicated_on_its_restart() {
     let source = Redis::start(&[]);
     let mut target = three_nodes();
     let importer = Importer::start(&source.url(), &target.nodes[0], "--retry 90").caught_up();
@@ -143,7 +143,7 @@ fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
     };
     push("first");
     until_it_has(&target.nodes[0], "DBSIZE", Value::Int(60));
-    // The other two never read what the first one tells them.
+    // Suspend the other two nodes, so that only the first stores the next writes.
     target.nodes[1..]
         .iter()
         .for_each(|node| signal(node.pid(), "STOP"));
@@ -164,7 +164,7 @@ fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
+fn an_import_resumes_without_a_new_snapshot_after_disconnects_and_kills() {
     let source = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"]);
     let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
     let (node, start) = (&target.nodes[0], || {
@@ -195,7 +195,7 @@ fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
+fn a_key_that_expired_on_the_target_is_recopied_if_the_source_extended_it() {
     let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
@@ -209,10 +209,10 @@ fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
     assert_equal(from_ref(&source), &target.nodes[0], &[]);
 }
 
-/// Only commands of Redis 3, so that it also runs with servers that send relative expiries and have no streams.
+/// Uses only Redis 3 commands, so that it also runs against old servers that replicate relative expiries.
 #[test]
 #[ignore = "needs redis-server"]
-fn expiries_that_are_applied_late_are_exact() {
+fn a_lagging_import_preserves_exact_expiry_times() {
     let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     source.run("HSET session a 1");
@@ -226,7 +226,7 @@ fn expiries_that_are_applied_late_are_exact() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn flushes_and_new_snapshots_remove_only_what_was_imported() {
+fn source_flushes_and_resyncs_delete_only_imported_keys() {
     let source = Redis::start(&["--repl-backlog-size", "16kb"]);
     let target = Cluster::of(1, &[]);
     let (node, start) = (&target.nodes[0], |words| {
@@ -259,7 +259,7 @@ fn flushes_and_new_snapshots_remove_only_what_was_imported() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn filters_and_databases_apply_to_changes_too() {
+fn key_filters_and_database_mappings_apply_to_live_changes() {
     let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let ours = &mut target.nodes[0].wire();
@@ -292,7 +292,7 @@ fn filters_and_databases_apply_to_changes_too() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn libraries_and_the_commands_of_newer_servers_are_followed() {
+fn function_libraries_and_newer_redis_commands_are_imported_live() {
     let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let (theirs, ours) = (&mut source.wire(), &mut target.nodes[0].wire());
@@ -333,7 +333,7 @@ fn libraries_and_the_commands_of_newer_servers_are_followed() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
+fn imported_data_is_kept_when_the_source_dies_or_restarts_empty() {
     let mut source = Redis::start(&[]);
     let (target, url) = (Cluster::of(1, &[]), source.url());
     let start = |words| Importer::start(&url, &target.nodes[0], words);
@@ -351,7 +351,7 @@ fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn it_logs_in_over_tls_and_reads_one_database() {
+fn the_importer_authenticates_over_tls_and_copies_one_database() {
     let source = Redis::start(&[]);
     let (certificates, [port], target) = (Certificates::new(), free_ports(), Cluster::of(1, &[]));
     let theirs = &mut source.wire();
@@ -415,7 +415,7 @@ fn a_source_may_be_named_by_host_and_port() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn it_says_that_it_counts_as_a_replica_and_that_a_pause_can_be_too_long() {
+fn the_importer_warns_that_wait_counts_it_and_reports_an_expired_backlog() {
     let source = Redis::start(&["--repl-backlog-ttl", "1"]);
     let target = Cluster::of(1, &[]);
     let start = || Importer::start(&source.url(), &target.nodes[0], "");

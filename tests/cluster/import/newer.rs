@@ -1,4 +1,4 @@
-//! Imports of what Redis 8 logs and stores: idempotent producers, released entries, options after hash fields.
+//! Imports of Redis 8 features: idempotent stream producers, entries released by `XNACK`, and options after hash fields.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use super::rig::Importer;
 use crate::process::Cluster;
 
 #[test]
-fn the_forms_that_redis_8_logs_are_replayed() {
+fn aof_commands_in_redis_8_syntax_are_replayed() {
     let target = Cluster::of(1, &[]);
     let node = &target.nodes[0];
     let log = aof("XADD old IDMP p 1 5-0 f v; XADD old IDMP p 1 * f v; \
@@ -35,7 +35,7 @@ mod long {
     use crate::import::rig::{Redis, run};
     use crate::wire::{Value, Wire};
 
-    /// What the stream shows of its producers and its released entries, which this claims.
+    /// Returns the stream's idempotent-producer state and its entries released by `XNACK`. Claims those entries as a side effect.
     fn state(mut wire: Wire) -> Vec<Value> {
         let info = wire.say("XINFO STREAM s");
         let fields = "length entries-added max-deleted-entry-id idmp-duration idmp-maxsize pids-tracked iids-tracked";
@@ -70,7 +70,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs Redis 8.8"]
-    fn producers_and_released_entries_arrive_by_every_way_and_go_back() {
+    fn stream_idempotency_and_xnack_state_survive_import_and_export() {
         let program = std::env::var("REDIS_8").expect("REDIS_8 must name a server's program");
         let [source, back] =
             [(); 2].map(|()| Redis::start_program(&program, &["--appendonly", "yes"]));

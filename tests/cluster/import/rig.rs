@@ -17,7 +17,7 @@ pub fn setting(name: &str) -> Option<usize> {
         .map(|value| value.parse().unwrap())
 }
 
-/// A run with more keys than usual gets a millisecond more for each.
+/// Returns the default timeout plus one millisecond per key in `REDYNAMO_IMPORT_KEYS`.
 pub fn time_limit() -> Duration {
     TIMEOUT + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64)
 }
@@ -159,7 +159,7 @@ impl Drop for Redis {
     }
 }
 
-/// It runs beside the node's directory, so that the next one finds its state. Dropping it is `kill -9`.
+/// A `redynamo import` process, killed on drop. Imports into one node share a working directory, so they can resume.
 pub struct Importer {
     child: Child,
     out: PathBuf,
@@ -225,19 +225,19 @@ impl Importer {
         self.said()
     }
 
-    /// Its output.
+    /// Waits for a successful exit, and returns the standard output.
     pub fn succeeds(self) -> String {
         self.end(0).0
     }
 
-    /// Ends it as a user does at the switch; returns its output.
+    /// Waits until the import has caught up, stops it with SIGINT, and returns its output.
     pub fn switch(self) -> String {
         let importer = self.caught_up();
         importer.signal("INT");
         importer.until("Safe to switch:").succeeds()
     }
 
-    /// Its error, which must be one line.
+    /// Waits for a failure, and returns the error, which must be one line containing `with`.
     pub fn fails(self, with: &str) -> String {
         let error = self.end(1).1;
         assert!(

@@ -6,29 +6,29 @@ use std::fmt::{Display, Write};
 use super::graph::{Dependency, Graph};
 use super::history::{ACCOUNTS, Account, Element, Key, Kind, Op, Outcome, Step};
 
-/// What no history may show.
+/// A consistency violation in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anomaly {
     MalformedReply,
-    /// An element that no step appended to that key.
+    /// A read returned an element that was never appended to that key.
     GarbageRead,
     Duplicate,
-    /// Of two reads of a key, neither begins with the other.
+    /// Two reads of a key, neither of which is a prefix of the other.
     IncompatibleOrder,
-    /// An element of a step that was not done (Adya's G1a).
+    /// A read returned an element from an aborted transaction (Adya's G1a).
     AbortedRead,
-    /// A state in the middle of another step (G1b).
+    /// A read observed an intermediate state of another transaction (G1b).
     IntermediateRead,
-    /// A step disagrees with its own reads and appends.
+    /// A transaction's read contradicts its own earlier reads or appends.
     Internal,
-    /// The reply to an append disagrees with the place of its elements.
+    /// The length that an append returned does not match its elements' position.
     WrongLength,
-    /// Without a final read, a loss would go unnoticed.
+    /// A key was not read at the end, so lost writes would go undetected.
     NoFinalRead,
     LostAppend,
-    /// Only a part of a step is there in the end.
+    /// Only some of a transaction's writes are in the final state.
     HalfStep,
-    /// A step appeared although, after its `UNKNOWN`, one of its keys was answered without it.
+    /// A transaction took effect after it returned `UNKNOWN` and a later operation had observed its absence.
     LateUnknown,
     /// No serial order agrees with the reads and with real time (G0, G1c, G2).
     Cycle,
@@ -40,7 +40,7 @@ pub enum Anomaly {
 /// How often each anomaly occurs, and its first example.
 pub type Findings = BTreeMap<Anomaly, (usize, String)>;
 
-/// A read, and the index of its step.
+/// The index of a transaction in the history, and the elements that it read.
 type Reading<'a> = (usize, &'a [Element]);
 
 pub fn check(steps: &[Step]) -> Findings {
@@ -71,22 +71,22 @@ pub fn check(steps: &[Step]) -> Findings {
     checker.findings
 }
 
-/// Where an element comes from.
+/// The transaction that appended an element.
 #[derive(Clone, Copy)]
 struct Origin {
     step: usize,
-    /// How many elements its step appends to the key before it.
+    /// The element's index among its transaction's appends to the key.
     rank: usize,
-    /// Its step appends no more to the key.
+    /// Whether this is the transaction's last append to the key.
     is_last: bool,
-    /// The length of the key up to this element, if a reply said it.
+    /// The key's length after this element, if a reply reported it.
     length: Option<usize>,
 }
 
 struct Checker<'a> {
     steps: &'a [Step],
     origins: BTreeMap<(Key, Element), Origin>,
-    /// By step: it was acknowledged, or may have been done and was seen.
+    /// Per transaction, whether it committed: it was acknowledged, or a read observed its writes.
     happened: Vec<bool>,
     findings: Findings,
 }
@@ -135,7 +135,7 @@ impl<'a> Checker<'a> {
         *count += 1;
     }
 
-    /// The longest read of each key. A key whose reads give no order is reported and left out.
+    /// Returns each key's version order, which is its longest read. Keys with inconsistent reads are reported and omitted.
     fn version_orders(&mut self) -> BTreeMap<Key, &'a [Element]> {
         let mut reads = BTreeMap::<Key, Vec<Reading>>::new();
         for (at, step) in self.steps.iter().enumerate() {
@@ -166,7 +166,7 @@ impl<'a> Checker<'a> {
         orders
     }
 
-    /// Notes the steps that a read shows, and says whether all its elements may be there.
+    /// Marks the writers of a read's elements as committed. Returns false for an unknown, duplicate or aborted element.
     fn check_elements(&mut self, key: Key, (at, read): Reading) -> bool {
         let mut met = BTreeSet::new();
         let mut is_sound = true;
@@ -246,7 +246,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// For each key that a step read: its length before the step's own appends.
+    /// Returns the version of each key that a transaction read: the key's length without the transaction's own appends.
     fn versions_read(&mut self, at: usize) -> BTreeMap<Key, usize> {
         let mut own = BTreeMap::<Key, Vec<Element>>::new();
         let mut versions = BTreeMap::new();
@@ -275,7 +275,7 @@ impl<'a> Checker<'a> {
         versions
     }
 
-    /// Puts each reader between the writer of its version and that of the next.
+    /// Adds write-read and read-write edges, which order each reader between the writers of its version and of the next.
     fn add_reads(
         &mut self,
         key: Key,
@@ -306,7 +306,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Orders the writers of a key, and returns each with the version to which it appended.
+    /// Adds a key's write-write edges. Returns each writer with the version that it appended to.
     fn add_writes(
         &mut self,
         key: Key,
@@ -334,7 +334,7 @@ impl<'a> Checker<'a> {
         written
     }
 
-    /// Both lists hold steps, each with the version of the key that it found.
+    /// Detects writes that took effect too long after an `UNKNOWN` reply. Both lists hold (transaction, key version that it saw).
     fn check_unknown(
         &mut self,
         key: Key,
@@ -345,7 +345,7 @@ impl<'a> Checker<'a> {
         observed.retain(|(at, _)| steps[*at].outcome == Outcome::Done);
         observed.sort_by_key(|(_, version)| *version);
         let mut observed = observed.into_iter().peekable();
-        // Of the steps that were answered without the writer, the one that began last.
+        // The last-started transaction that did not observe the current writer.
         let mut latest = None;
         for &(writer, version) in written {
             while let Some((at, _)) = observed.next_if(|(_, found)| *found <= version) {

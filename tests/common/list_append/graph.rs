@@ -1,13 +1,13 @@
-//! Which step must come before which, and a short cycle among these dependencies.
+//! The dependency graph between transactions, and cycle detection.
 
 use std::collections::VecDeque;
 
 use super::history::{Key, Outcome, Step};
 
-/// From how many steps of a cycle a shorter one is looked for. Each search is linear.
+/// The number of starting points tried when shortening a cycle. Each search takes linear time.
 const SEARCHES: usize = 32;
 
-/// Why one step comes before another.
+/// The reason why one transaction must precede another.
 #[derive(Debug, Clone, Copy)]
 pub enum Dependency {
     WriteWrite(Key),
@@ -16,15 +16,15 @@ pub enum Dependency {
     RealTime,
 }
 
-/// Its first vertices are the steps. The others are the moments at which steps were acknowledged: a chain of them gives
-/// real time with a linear number of edges.
+/// The first vertices are transactions. The rest form a chain of acknowledgement times, which encodes real-time order with a
+/// linear number of edges.
 pub struct Graph {
     steps: usize,
     edges: Vec<Vec<(usize, Dependency)>>,
 }
 
 impl Graph {
-    /// The graph of real time alone. A step that was not acknowledged comes before no other.
+    /// Builds a graph with only real-time edges. An unacknowledged transaction precedes no other.
     pub fn new(steps: &[Step]) -> Graph {
         let mut done: Vec<usize> = (0..steps.len()).collect();
         done.retain(|at| steps[*at].outcome == Outcome::Done);
@@ -54,7 +54,7 @@ impl Graph {
         }
     }
 
-    /// The steps of a cycle, each with the reason why it comes before the next.
+    /// Returns the transactions of a short cycle, each with its edge to the next.
     pub fn short_cycle(&self) -> Option<Vec<(usize, Dependency)>> {
         let steps = self.any_cycle()?.into_iter().filter(|at| *at < self.steps);
         let cycles = steps
@@ -64,7 +64,7 @@ impl Graph {
         cycles.min_by_key(Vec::len)
     }
 
-    /// Depth first, without recursion: a path may be as long as the history.
+    /// Finds a cycle by depth-first search. It is iterative, because a path may be as long as the history.
     fn any_cycle(&self) -> Option<Vec<usize>> {
         let mut untried: Vec<_> = self.edges.iter().map(|edges| edges.iter()).collect();
         let mut depth = vec![None; self.edges.len()];
@@ -86,7 +86,7 @@ impl Graph {
         None
     }
 
-    /// Breadth first. Moments add nothing to the length, and so go to the front.
+    /// Finds the shortest cycle through `start` by 0-1 breadth-first search, where timestamp vertices cost nothing.
     fn shortest_through(&self, start: usize) -> Option<Vec<(usize, Dependency)>> {
         let mut came_from = vec![None; self.edges.len()];
         let mut queue = VecDeque::from([start]);

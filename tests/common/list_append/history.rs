@@ -1,10 +1,10 @@
-//! What clients asked for, when, and what they were told.
+//! The recorded requests, timestamps and replies of all clients.
 
 use std::fmt::{self, Display, Formatter};
 
 use crate::single_keys::model::Type;
 
-/// Appended at most once in a history.
+/// A list element, unique within a history.
 pub type Element = u32;
 
 /// A key that holds a sequence of elements.
@@ -12,47 +12,47 @@ pub type Element = u32;
 pub struct Key {
     pub number: u32,
     pub db: u8,
-    /// The bytes of each element if the key is a string; none if it is a list.
+    /// The bytes per element if the key is a string, or `None` for a list.
     pub width: Option<usize>,
 }
 
-/// A counter or a hash field. It begins at 0, and so does the total of its bank.
+/// A bank account, stored as a counter or hash field. All balances start at 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
     pub bank: u8,
     pub number: u8,
 }
 
-/// Accounts of each bank.
+/// Accounts per bank.
 pub const ACCOUNTS: u8 = 4;
 
-/// A part of a step. Its last field is the answer, if there was one.
+/// One operation of a transaction. The optional last field is its result, if received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Answers with the new number of elements.
+    /// The result is the key's new element count.
     Append(Key, Vec<Element>, Option<usize>),
     Read(Key, Option<Vec<Element>>),
-    /// Answers with nothing that is checked. Its step also appends, which shows whether it happened.
+    /// Changes a balance. The result is not checked; an append in the same transaction shows whether it committed.
     Add(Account, i64),
     Balance(Account, Option<i64>),
 }
 
-/// What a client knows of its step.
+/// The outcome of a transaction as its client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Done,
     /// A watched key had changed.
     Aborted,
     NotDone(String),
-    /// A node said so: the step has happened before the next answer about its keys, or never will.
+    /// An `UNKNOWN` reply: the transaction takes effect before the next reply about its keys, or never.
     Unknown(String),
-    /// No answer came: the step may happen at any later time.
+    /// No reply arrived: the transaction may take effect at any later time.
     Open(String),
-    /// No server may answer so.
+    /// A reply that no correct server would send.
     Malformed(String),
 }
 
-/// How a step is sent, and what it is for.
+/// The kinds of request in the workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Append,
@@ -66,7 +66,7 @@ pub enum Kind {
     Audit,
     /// A read after all writes have ended.
     Final,
-    /// A command for a single key. It has no parts here, since `single_keys` checks it.
+    /// A single-key command. Its operations are recorded and checked in `single_keys`.
     Single(Type),
 }
 
@@ -75,7 +75,7 @@ pub enum Kind {
 pub struct Step {
     pub kind: Kind,
     pub node: usize,
-    /// Moments of one counter that all clients share.
+    /// Start and end time on a logical clock shared by all clients.
     pub began: u64,
     pub ended: u64,
     pub outcome: Outcome,
@@ -83,7 +83,7 @@ pub struct Step {
 }
 
 impl Step {
-    /// Every element that it appends, in order.
+    /// Returns the appended elements in order.
     pub fn appended(&self) -> impl Iterator<Item = (Key, Element)> {
         let appends = self.ops.iter().filter_map(|op| match op {
             Op::Append(key, elements, _) => Some((*key, elements)),
@@ -92,7 +92,7 @@ impl Step {
         appends.flat_map(|(key, elements)| elements.iter().map(move |element| (key, *element)))
     }
 
-    /// Its reads that were answered.
+    /// Returns the results of the reads that received a reply.
     pub fn reads(&self) -> impl Iterator<Item = (Key, &[Element])> {
         self.ops.iter().filter_map(|op| match op {
             Op::Read(key, Some(elements)) => Some((*key, &elements[..])),
@@ -100,7 +100,7 @@ impl Step {
         })
     }
 
-    /// The balances that it was told.
+    /// Returns the account balances that were read.
     pub fn balances(&self) -> impl Iterator<Item = (Account, i64)> {
         self.ops.iter().filter_map(|op| match op {
             Op::Balance(account, Some(balance)) => Some((*account, *balance)),
@@ -108,7 +108,7 @@ impl Step {
         })
     }
 
-    /// Whether its client was told that it has no effect.
+    /// Returns whether the reply guaranteed that nothing was written.
     pub fn is_refused(&self) -> bool {
         matches!(self.outcome, Outcome::Aborted | Outcome::NotDone(_))
     }
@@ -131,7 +131,7 @@ impl Display for Account {
     }
 }
 
-/// Lists are long, and what is new stands at the end.
+/// Formats the last four elements of a list, which are the newest.
 fn end_of(elements: &[Element]) -> String {
     match elements.len().saturating_sub(4) {
         0 => format!("{elements:?}"),

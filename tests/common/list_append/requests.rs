@@ -1,9 +1,10 @@
-//! The parts of steps as Redis commands, and their replies as answers.
+//! Converts workload operations to Redis commands, and replies to results.
 
 use super::history::{Account, Element, Key, Op, Outcome};
 use crate::wire::Value;
 
-/// Runs the commands in its arguments, each as database, number of words, and words. So it need not declare its keys.
+/// A script that runs the commands in `ARGV`, so that keys can stay undeclared. Each is encoded as database, argument count and
+/// arguments.
 pub const SCRIPT: &str = "
 local replies, db, at = {}, ARGV[1], 1
 while at <= #ARGV do
@@ -24,11 +25,11 @@ pub struct Command {
     pub words: Vec<String>,
 }
 
-/// What a client sends before it waits.
+/// One round trip of a client.
 #[derive(Debug)]
 pub enum Request {
     Command(Command),
-    /// Of a key, until the next transaction or failure.
+    /// Watches a key until the next transaction or failure.
     Watch {
         db: u8,
         key: String,
@@ -43,7 +44,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// A script of these commands, which declares the keys of at most so many.
+    /// Builds a script call that runs `commands` and declares at most `declared` of their keys.
     pub fn script(commands: Vec<Command>, declared: usize) -> Request {
         let db = commands[0].db;
         let keys = commands.iter().filter(|it| it.db == db).take(declared);
@@ -69,16 +70,16 @@ impl Request {
 
 /// A connection to a simulated or a real node.
 pub trait Connection {
-    /// The number of its node.
+    /// Returns the number of the connected node.
     fn node(&self) -> usize;
 
-    /// Sends a request once. A failure says what is known of it.
+    /// Sends a request without retrying. The error indicates whether it may have taken effect.
     async fn send(&mut self, request: Request) -> Result<Value, Outcome>;
 }
 
-/// Where the keys of a workload lie.
+/// The key names and element sizes of a workload.
 pub struct Keyspace {
-    /// For each database in use, what the names of its keys begin with.
+    /// The key prefix for each database in use.
     pub prefixes: Vec<String>,
     /// The bytes of each element of a large string.
     pub wide: usize,
@@ -109,7 +110,8 @@ impl Keyspace {
         Command { db: key.db, words }
     }
 
-    /// The first bank is counters of one database, which `MGET` reads. The second is a counter and hash fields in all databases.
+    /// Builds a command for an account. Bank 0 uses counters in one database, for `MGET`; bank 1 uses a counter and hash fields
+    /// across databases.
     pub fn on_account(&self, name: &str, account: Account, amount: Option<i64>) -> Command {
         let db = (account.bank * account.number) % self.prefixes.len() as u8;
         let prefix = &self.prefixes[usize::from(db)];
@@ -127,7 +129,7 @@ impl Keyspace {
     }
 }
 
-/// An element of a string: its number over and over, so that a misplaced page or patch shows.
+/// Encodes an element by repeating its number for `width` bytes, so that misplaced data is detected.
 fn spelled(element: Element, width: usize) -> String {
     let once = format!("{element},");
     once.repeat(width.div_ceil(once.len()))[..width].to_owned()
@@ -158,7 +160,7 @@ fn elements_of(key: Key, reply: &Value) -> Option<Vec<Element>> {
     }
 }
 
-/// The part with its answer; none if the reply does not fit it.
+/// Returns `op` with its result filled in, or `None` if the reply is malformed.
 pub fn answered(op: &Op, reply: &Value) -> Option<Op> {
     match (op, reply) {
         (Op::Append(key, new, _), Value::Int(length)) => {

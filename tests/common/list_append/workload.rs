@@ -1,4 +1,4 @@
-//! Clients that contend for a few lists, strings, accounts and single keys, and write down their steps.
+//! Clients that contend for a few lists, strings, accounts and single keys, and record their history.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,7 +15,7 @@ use crate::single_keys::model::{TYPES, render};
 use crate::single_keys::plan::{Drawn, SingleKeys};
 use crate::wire::Value;
 
-/// What clients draw from.
+/// The request kinds that clients choose from at random.
 pub const KINDS: [Kind; 9] = [
     Kind::Append,
     Kind::Read,
@@ -28,7 +28,7 @@ pub const KINDS: [Kind; 9] = [
     Kind::Audit,
 ];
 
-/// The keys in use at a time: their database, and whether they are strings.
+/// The database of each active key, and whether it is a string or a list.
 const SHAPES: [(u8, bool); 6] = [
     (0, true),
     (0, true),
@@ -37,18 +37,18 @@ const SHAPES: [(u8, bool); 6] = [
     (1, true),
     (1, false),
 ];
-/// After so many steps have appended to it a key is retired, since each read returns all of it.
+/// A key is replaced after this many appending transactions, because each read returns its whole value.
 const APPENDS: usize = 24;
 /// The bytes of each element of a small string.
 const NARROW: usize = 8;
-/// A long list gets so many elements at once, half way through its use.
+/// The size of the bulk append that some lists receive halfway through their use.
 const MANY: Element = 310;
 const BANKS: u8 = 2;
 
-/// How many steps of each kind were done, and of how many.
+/// The successful and total request counts of each kind.
 pub type Tally = BTreeMap<Kind, (usize, usize)>;
 
-/// What all clients of a run share.
+/// State shared by all clients of a run.
 pub struct Workload {
     keyspace: Keyspace,
     moments: AtomicU64,
@@ -60,11 +60,11 @@ pub struct Workload {
 
 type Log = dyn Fn(&dyn Display) + Send + Sync;
 
-/// Draws the parts of steps.
+/// Generates random operations.
 struct Plan {
     rng: Rng,
     wide: usize,
-    /// The keys in use, each with the number of steps that may have appended to it.
+    /// The active keys, each with the number of transactions that may have appended to it.
     active: Vec<(Key, usize)>,
     all: Vec<Key>,
     next: Element,
@@ -113,7 +113,7 @@ impl Plan {
         }
     }
 
-    /// The reads to be made under `WATCH`, and the parts of the step itself.
+    /// Generates the reads to run under `WATCH`, and the transaction's own operations.
     fn draw(&mut self, kind: Kind) -> (Vec<Op>, Vec<Op>) {
         let mut accounts = Vec::from_iter(accounts_of(self.rng.below(BANKS.into()) as u8));
         self.rng.shuffle(&mut accounts);
@@ -169,7 +169,7 @@ fn accounts_of(bank: u8) -> impl Iterator<Item = Account> {
 }
 
 impl Workload {
-    /// `log` gets each step when it ends.
+    /// Creates a workload that passes each finished request to `log`.
     pub fn new(
         keyspace: Keyspace,
         mut rng: Rng,
@@ -197,18 +197,18 @@ impl Workload {
         }
     }
 
-    /// The next moment in the order of all that happens.
+    /// Returns the next timestamp of the shared logical clock.
     pub fn moment(&self) -> u64 {
         self.moments.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Takes a step of any kind.
+    /// Runs a request of a random kind.
     pub async fn any_step(&self, connection: &mut impl Connection) {
         let kind = *self.plan.lock().rng.pick(&KINDS).unwrap();
         self.step(kind, connection).await;
     }
 
-    /// Takes a step of this kind, after the reads that it watches.
+    /// Runs a request of the given kind, preceded by its `WATCH` reads.
     pub async fn step(&self, kind: Kind, connection: &mut impl Connection) {
         let (watched, ops) = self.plan.lock().draw(kind);
         let mut known = Vec::new();
@@ -261,7 +261,7 @@ impl Workload {
         self.singles.lock().note(&drawn, call);
     }
 
-    /// Reads every key that was ever used, and every account, and returns their names. All other steps must have ended.
+    /// Reads every key and account ever used, and returns their names. No other request may be running.
     pub async fn read_all(&self, connections: &mut [impl Connection]) -> Vec<String> {
         let keys = self.plan.lock().all.clone();
         let reads = keys.into_iter().map(|key| Op::Read(key, None));
@@ -282,7 +282,7 @@ impl Workload {
         names
     }
 
-    /// Sends a step and notes it. If it happens, the reads in `watched` still held at that moment, so they count as its own.
+    /// Sends and records a transaction. The reads in `watched` count as part of it, because `WATCH` validates them at commit.
     async fn send(
         &self,
         kind: Kind,
@@ -312,7 +312,8 @@ impl Workload {
         answers.ok()
     }
 
-    /// A watched account is set to what the client has computed, so that only `WATCH` keeps the total.
+    /// Builds the command for `op`. A watched account is written with `SET` instead of `INCRBY`, so that the total depends on
+    /// `WATCH`.
     fn command(&self, op: &Op, watched: &[Op]) -> Command {
         let set = watched.iter().find_map(|read| match (op, read) {
             (Op::Add(account, amount), Op::Balance(read, Some(balance))) if account == read => {
@@ -343,7 +344,7 @@ impl Workload {
             ops,
         };
         (self.log)(&step);
-        // Refusals retire no key: the keys of steps in doubt must still be in use when an outage ends.
+        // Refused appends do not count towards replacing a key, so keys with in-doubt writes stay active until an outage ends.
         if !step.is_refused() {
             for (key, appends) in &mut self.plan.lock().active {
                 *appends += usize::from(step.appended().any(|(it, _)| it == *key));
@@ -352,7 +353,7 @@ impl Workload {
         self.steps.lock().push(step);
     }
 
-    /// Adds the steps so far to a tally, from a moment on.
+    /// Adds the requests that began at or after `since` to `tally`.
     pub fn count(&self, since: u64, tally: &mut Tally) {
         for step in self.steps.lock().iter().filter(|it| it.began >= since) {
             let (done, all) = tally.entry(step.kind).or_default();
@@ -361,7 +362,7 @@ impl Workload {
         }
     }
 
-    /// Reports the steps that have failed since a moment, or else the kinds of which none was done.
+    /// Reports the requests that failed from `since` on, or else the request kinds that never succeeded.
     pub fn failures(&self, since: u64, when: &str) -> Option<String> {
         let steps = self.steps.lock();
         let steps = steps.iter().filter(|it| it.began >= since);
@@ -397,12 +398,12 @@ fn malformed(reply: &Value) -> Outcome {
     Outcome::Malformed(text.chars().take(200).collect())
 }
 
-/// Reports the kinds of which fewer than `least` steps were done: a store that refuses everything shows no anomaly.
+/// Reports request kinds with fewer than `least` successes, because a store that refuses everything shows no anomaly.
 pub fn too_few(tally: &Tally, least: usize) -> Option<String> {
     let done = |kind: &Kind| tally.get(kind).map_or(0, |(done, _)| *done);
     let mut rare = KINDS.to_vec();
     rare.retain(|kind| done(kind) < least);
-    // The types take turns, so a short run may not reach each one.
+    // Data types are used in rotation, so a short run may not reach all of them.
     let singles = TYPES.map(Kind::Single);
     if singles.iter().map(done).sum::<usize>() < least * TYPES.len() {
         rare.extend(singles.iter().filter(|kind| done(kind) < least));

@@ -1,4 +1,4 @@
-//! Whether the history of one key is linearizable.
+//! Checks the history of one key for linearizability.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -11,20 +11,20 @@ use crate::list_append::history::Outcome;
 /// Far more than the longest search takes on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A command, and what its client was told.
+/// A recorded command and its reply.
 #[derive(Debug, Clone)]
 pub struct Call {
     pub node: usize,
-    /// Moments of one counter that all clients share.
+    /// Start and end time on a logical clock shared by all clients.
     pub began: u64,
     pub ended: u64,
-    /// Without its key.
+    /// The command text without the key argument.
     pub command: String,
     pub reply: Result<String, Outcome>,
 }
 
 impl Call {
-    /// Whether it may or may not have happened.
+    /// Returns whether the command's outcome is unknown.
     pub fn is_in_doubt(&self) -> bool {
         matches!(self.reply, Err(Outcome::Unknown(_) | Outcome::Open(_)))
     }
@@ -41,16 +41,17 @@ impl Display for Call {
     }
 }
 
-/// The state after some calls.
+/// The model's state after a sequence of calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Key {
     content: Content,
-    /// When the latest of those that were answered began.
+    /// The latest start time of the successful calls applied so far.
     answered: u64,
     has_ended: bool,
 }
 
-/// Porcupine must place every call. So a call in doubt never returns, and has not happened if it is placed after the end.
+/// Porcupine must linearize every call. A call with an unknown outcome may therefore be ordered after `End`, where it has no
+/// effect.
 #[derive(Debug, Clone)]
 enum Event {
     Call(Call),
@@ -79,14 +80,14 @@ impl Model for Key {
                 *reply == expected
             }
             Err(Outcome::Unknown(_)) if key.answered > call.ended => false,
-            // One that would change nothing may as well come after the end, which shortens the search.
+            // An in-doubt call without effect can be ordered after `End` instead, which prunes the search.
             Err(_) => key.content != before.content,
         };
         (is_possible, key)
     }
 }
 
-/// Searches for an order of the calls. Only [`CheckResult::Ok`] is a pass.
+/// Searches for a linearization of the calls. Only [`CheckResult::Ok`] is a pass.
 pub fn check(calls: &[Call]) -> CheckResult {
     const END: i64 = i64::MAX - 2;
     let operation = |call_time, return_time, op| Operation::<Key> {

@@ -1,7 +1,7 @@
 //! A black-box test that single keys of every type are linearizable.
 //!
-//! These commands overwrite and remove, so no read shows their order. `porcupine-rs` searches for one in which a model gives
-//! the same replies. The search is exponential, so each key gets a short history with few writes in doubt.
+//! Reads do not reveal the order of overwrites and deletions, so `porcupine-rs` searches for an order that matches a model. The
+//! search is exponential, so each key has a short history with few in-doubt writes.
 
 pub mod check;
 pub mod model;

@@ -1,10 +1,9 @@
-//! The commands for each type, and what Redis replies to them.
+//! A sequential model of Redis commands for each data type.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::wire::Value;
 
-/// What a key holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Type {
     String,
@@ -27,7 +26,7 @@ pub const TYPES: [Type; 7] = [
 ];
 
 impl Type {
-    /// Commands without their key. `#` stands for a new number, and `@` for one of a few members.
+    /// Returns write command templates without the key. `#` becomes a unique number, and `@` one of a few members.
     pub fn writes(self) -> &'static [&'static str] {
         match self {
             Type::String => &[
@@ -59,7 +58,7 @@ impl Type {
         }
     }
 
-    /// The first one returns the whole value.
+    /// Returns read command templates. The first reads the whole value.
     pub fn reads(self) -> &'static [&'static str] {
         match self {
             Type::String => &["GET", "STRLEN"],
@@ -73,15 +72,15 @@ impl Type {
     }
 }
 
-/// The value of a key. A key keeps its type, and uses only the fields for that.
+/// The modelled value of a key. Only the fields for the key's type are used.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Content {
     text: Option<String>,
-    /// Of a hash, a set or a sorted set.
+    /// The members of a hash, set or sorted set.
     members: BTreeMap<String, i64>,
-    /// Of a list or a stream.
+    /// The elements of a list or stream.
     items: VecDeque<String>,
-    /// How many entries the stream has ever got.
+    /// The total number of entries ever added to the stream.
     added: u64,
 }
 

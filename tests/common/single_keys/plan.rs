@@ -1,4 +1,4 @@
-//! Draws the commands for single keys, and keeps the history of each key.
+//! Generates random single-key commands, and records each key's history.
 
 use porcupine_rs::CheckResult;
 use redynamo::base::rng::Rng;
@@ -7,20 +7,20 @@ use super::check::{Call, check};
 use super::model::{TYPES, Type};
 use crate::list_append::requests::Command;
 
-/// The keys in use at a time. With more, clients would seldom meet.
+/// The number of keys in use at a time. It is small to ensure contention.
 const ACTIVE: usize = 2;
-/// After so many replies a key is replaced by one of the next type. Errors do not count, so a key outlasts an outage.
+/// After this many successful replies, a key is replaced by one of the next type. Errors do not count, so a key outlasts an
+/// outage.
 pub const REPLIES: usize = 20;
-/// While so many writes of a key are under way or in doubt it is only read, since the search may try all their orders.
+/// The limit on a key's running or in-doubt writes, because the checker may try all their orders.
 pub const OPEN_WRITES: usize = 5;
 
-/// The name of the violation.
 pub const NOT_LINEARIZABLE: &str = "NotLinearizable";
 
-/// All single keys of a run.
+/// The keys of the linearizability workload, with their histories.
 pub struct SingleKeys {
     rng: Rng,
-    /// For each database in use, what the names of its keys begin with.
+    /// The key prefix for each database in use.
     prefixes: Vec<String>,
     keys: Vec<Key>,
     active: [usize; ACTIVE],
@@ -35,7 +35,7 @@ struct Key {
     open_writes: usize,
 }
 
-/// A command to be sent, and then [noted](SingleKeys::note).
+/// A generated command, whose result must be passed to [`SingleKeys::note`].
 pub struct Drawn {
     key: usize,
     is_write: bool,
@@ -78,7 +78,7 @@ impl SingleKeys {
         self.keys.len() - 1
     }
 
-    /// A command for one of the keys in use.
+    /// Generates a random command for an active key.
     pub fn draw(&mut self) -> Drawn {
         let place = self.rng.below(ACTIVE as u64) as usize;
         let calls = &self.keys[self.active[place]].calls;

@@ -1,5 +1,5 @@
-//! Rule 2 (range tombstones): a whole key is deleted with a clock as context; the context is kept, carried, and goes
-//! before what is new.
+//! Rule 2 (range tombstones): deleting a whole key writes a clock as a tombstone. Replicas keep it, send it in syncs, and apply
+//! it before new versions.
 
 use redynamo::base::rng::Rng;
 
@@ -7,7 +7,7 @@ use super::seeds::{Outcome, holds, is_caught};
 use super::world::{Ghost, Keeping, Replica, Sweeping, below, converge, other, pair, take};
 
 #[test]
-fn what_a_clear_deleted_stays_deleted() {
+fn rows_deleted_by_a_range_tombstone_stay_deleted() {
     for sweeping in [Sweeping::AtOnce, Sweeping::Later] {
         for wipes in [false, true] {
             let name = format!("clear, {sweeping:?}, wipes: {wipes}");
@@ -19,21 +19,21 @@ fn what_a_clear_deleted_stays_deleted() {
 }
 
 #[test]
-fn a_receiver_that_forgets_the_context_is_caught() {
+fn the_model_fails_if_receivers_discard_range_tombstones() {
     is_caught("clear, context forgotten", 200, |seed| {
         clears(seed, Keeping::Forget, Sweeping::AtOnce, true)
     });
 }
 
 #[test]
-fn a_sync_that_does_not_carry_the_context_is_caught() {
+fn the_model_fails_if_syncs_omit_range_tombstones() {
     is_caught("clear, context not carried", 1000, |seed| {
         clears(seed, Keeping::Keep, Sweeping::AtOnce, true)
     });
 }
 
 #[test]
-fn a_context_let_go_while_it_hides_rows_is_caught() {
+fn the_model_fails_if_a_range_tombstone_is_dropped_before_its_rows() {
     let rule = Sweeping::LaterAndCareless;
     is_caught("clear, context goes before the rows", 40, |seed| {
         clears(seed, Keeping::KeepAndSync, rule, false)
@@ -98,7 +98,7 @@ fn clears(seed: u64, keeping: Keeping, sweeping: Sweeping, wipes: bool) -> Outco
     ghost.judge(&converge(&mut replicas)?)
 }
 
-/// Two replicas with one version of a key each knows; the peer hears of a clear that the other does not.
+/// Returns two replicas that hold the same version of a key. Only the second has received a range tombstone for it.
 fn one_cleared_at_the_peer() -> (Replica, Replica) {
     let lazily = |actor| Replica {
         sweeping: Sweeping::Later,
@@ -117,7 +117,7 @@ fn one_cleared_at_the_peer() -> (Replica, Replica) {
 }
 
 #[test]
-fn a_row_that_a_clear_hides_is_answered_as_gone() {
+fn a_row_under_a_range_tombstone_is_reported_to_peers_as_deleted() {
     let (mut me, mut peer) = one_cleared_at_the_peer();
     me.exchange((0, 0), &mut peer);
     assert!(me.view().is_empty());
@@ -130,7 +130,7 @@ fn a_row_that_a_clear_hides_is_answered_as_gone() {
 }
 
 #[test]
-fn a_row_that_a_clear_hides_is_merged_as_gone() {
+fn a_row_under_a_range_tombstone_is_merged_as_deleted() {
     let (mut me, peer) = one_cleared_at_the_peer();
     let peer = peer.snapshot();
     me.merge_row((0, 0), &peer.rows[&(0, 0)], peer.known(0));
@@ -144,7 +144,7 @@ fn a_row_that_a_clear_hides_is_merged_as_gone() {
 }
 
 #[test]
-fn in_a_delta_with_a_clear_and_a_new_version_the_clear_goes_first() {
+fn a_delta_applies_its_range_tombstone_before_its_new_version() {
     let (mut a, mut b) = (Replica::new(0), Replica::new(1));
     b.apply(&a.write((0, 0)));
     let mut both = a.clear(0);

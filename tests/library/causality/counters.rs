@@ -1,5 +1,5 @@
-//! Rule 3 (counters): every increment counts once, whatever SET, DEL and PUT do beside it. Ghosts are sets of
-//! increments: each version of a share knows which it holds, so what a reset took away is known exactly.
+//! Rule 3 (counters): every increment counts once, despite concurrent SET, DEL and PUT. The oracle tracks the increments in each
+//! version of a counter share, so it knows exactly which ones a reset removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,53 +13,54 @@ use super::world::{Delta, Replica, Sweeping, below, broadcast, converge, other, 
 
 const ROW: (u8, u8) = (0, 0);
 
-/// How shares are named and continued.
+/// How an actor's share of a counter is identified and extended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Runs {
-    /// Named by their first dot, extended while live: right.
+    /// Correct: a counter share is identified by its first dot, and extended until it is superseded.
     FirstDot,
-    /// One share an actor for ever; begins at 0 when its version is not there: wrong.
+    /// Wrong: each actor has one permanent counter share, which restarts at 0 if its version is missing.
     ActorFromZero,
-    /// One share an actor for ever; goes on from what was seen: wrong once something was forgotten.
+    /// Wrong after a replica drops its data: each actor has one permanent counter share, which resumes from the last recorded
+    /// sum.
     ActorFromSeen,
 }
 
-/// What counts as seen.
+/// How the counter sums recorded by concurrent SETs and DELs are merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sight {
-    /// Of all live values and counter tombstones together the later dot: right.
+    /// Correct: among all live values and counter tombstones, the record with the later dot wins.
     LaterDot,
-    /// Of all together the larger sum: wrong.
+    /// Wrong: the record with the larger counter sum wins.
     LargerSum,
-    /// Of the winning value only: wrong.
+    /// Wrong: only the counter sums recorded by the winning value are used.
     WinnerOnly,
 }
 
-/// Owners come first.
+/// The number of owners. They have the lowest replica indexes.
 const OWNERS: usize = 3;
 
-/// The last replica. It forgets when it has synced with the owners it reaches: W of them.
+/// The index of the stand-in, which drops its data after W owners have synced from it.
 const STAND_IN: usize = 3;
 
-/// Whether and how the stand-in forgets.
+/// Whether and how the stand-in drops its data after a handoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Forgets {
     Never,
-    /// Remembers up to where, and extends no share from before: right.
+    /// Correct: the stand-in records its last dot when it drops its data, and never extends an older counter share.
     Marked,
-    /// Extends whatever share it gets back: wrong.
+    /// Wrong: the stand-in extends counter shares from before it dropped its data.
     Unmarked,
 }
 
-/// When a counter tombstone may go.
+/// When a counter tombstone may be garbage-collected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tombstones {
     Stay,
-    /// By the whole rule.
+    /// Correct: a tombstone is collected only when all conditions of rule 3 (counters) hold.
     WholeRule,
-    /// Wrong: as soon as every owner has its dot.
+    /// Wrong: a tombstone is collected as soon as every owner has it.
     AllHaveIt,
-    /// Wrong: the actors that it names are not asked for live shares unless they are owners.
+    /// Wrong: only owners are checked for live counter shares before a tombstone is collected.
     OwnersAsked,
 }
 
@@ -69,7 +70,7 @@ struct Rules {
     sight: Sight,
     forgets: Forgets,
     tombstones: Tombstones,
-    /// Whether deletions are clears with a counter tombstone, and their rows are swept later.
+    /// Whether DEL also writes a range tombstone, whose hidden rows are purged later.
     clears: bool,
 }
 
@@ -96,7 +97,7 @@ fn every_increment_counts_once() {
 }
 
 #[test]
-fn every_increment_counts_once_although_a_stand_in_forgets() {
+fn every_increment_counts_once_when_a_stand_in_drops_its_data() {
     holds("counter, forgets", 400, |seed| {
         count(
             seed,
@@ -109,7 +110,7 @@ fn every_increment_counts_once_although_a_stand_in_forgets() {
 }
 
 #[test]
-fn every_increment_counts_once_although_tombstones_are_let_go() {
+fn every_increment_counts_once_when_tombstones_are_collected() {
     let rules = Rules {
         tombstones: Tombstones::WholeRule,
         ..RIGHT
@@ -136,7 +137,7 @@ fn every_increment_counts_once_although_tombstones_are_let_go() {
 }
 
 #[test]
-fn a_share_that_outlives_its_version_is_caught() {
+fn the_model_fails_if_a_deleted_or_dropped_counter_share_is_reused() {
     is_caught("counter, run by actor from zero", 20, |seed| {
         count(
             seed,
@@ -166,7 +167,7 @@ fn a_share_that_outlives_its_version_is_caught() {
 }
 
 #[test]
-fn a_wrong_notion_of_what_was_seen_is_caught() {
+fn the_model_fails_if_concurrent_counter_resets_are_merged_incorrectly() {
     is_caught("counter, larger sum wins", 100, |seed| {
         count(
             seed,
@@ -188,7 +189,7 @@ fn a_wrong_notion_of_what_was_seen_is_caught() {
 }
 
 #[test]
-fn a_counter_tombstone_let_go_too_early_is_caught() {
+fn the_model_fails_if_a_counter_tombstone_is_collected_too_early() {
     is_caught("counter, void goes when all have it", 800, |seed| {
         count(
             seed,
@@ -200,9 +201,10 @@ fn a_counter_tombstone_let_go_too_early_is_caught() {
     });
 }
 
-/// Too rare for chance: a stand-in that missed one tombstone and heard of the next still holds the share that both name.
+/// Random histories rarely reach this case: a stand-in misses one tombstone, receives the next, and still holds the counter share
+/// that both refer to.
 #[test]
-fn a_counter_tombstone_stays_while_a_named_actor_that_is_no_owner_holds_a_share() {
+fn a_counter_tombstone_is_kept_while_a_non_owner_holds_deleted_increments() {
     let spoiled = |tombstones| {
         let mut world = World::new(Rules {
             tombstones,
@@ -233,16 +235,16 @@ fn a_counter_tombstone_stays_while_a_named_actor_that_is_no_owner_holds_a_share(
     assert!(!spoiled(Tombstones::WholeRule));
 }
 
-/// Replicas, and the ghosts of one history.
+/// The replicas and the oracle's state for one random history.
 struct World {
     rules: Rules,
     replicas: Vec<Replica>,
     network: Vec<(usize, Delta)>,
-    /// How far the stand-in's dots had come when it forgot.
+    /// The stand-in's dot counter when it last dropped its data.
     forgot: u64,
-    /// What each increment added.
+    /// The amount of each increment.
     added: Vec<i64>,
-    /// Which increments a version of a share holds.
+    /// The increments included in each version of a counter share.
     holds: BTreeMap<Dot, BTreeSet<usize>>,
     /// Increments that a SET, DEL or PUT had seen.
     removed: BTreeSet<usize>,
@@ -304,7 +306,7 @@ impl World {
         let delta = match rng.below(100) {
             0..35 => Some(self.increment(me, [1, 2, 3, -1, -2][below(rng, 5)])),
             35..45 => {
-                // Tombstones are left to themselves where they may go: what replaces them would hide a wrong departure.
+                // Use few SETs when tombstones are collected: overwriting a tombstone would mask its premature collection.
                 let set = rng.chance(if self.rules.tombstones == Tombstones::Stay {
                     0.5
                 } else {
@@ -347,7 +349,7 @@ impl World {
         }
     }
 
-    /// INCRBY.
+    /// Runs INCRBY on replica `me`.
     fn increment(&mut self, me: usize, by: i64) -> Delta {
         self.added.push(by);
         let mut held = BTreeSet::from([self.added.len() - 1]);
@@ -395,7 +397,7 @@ impl World {
         delta
     }
 
-    /// SET, or with no base DEL.
+    /// Runs SET with the value `base`, or DEL if it is `None`.
     fn replace(&mut self, me: usize, base: Option<i128>) -> Delta {
         let cell = self.replicas[me].visible(ROW);
         let seen = self.sees_replacing(&cell);
@@ -420,7 +422,7 @@ impl World {
         }
     }
 
-    /// PUT with a context from whenever and wherever.
+    /// Runs PUT with the causal context of a random earlier read.
     fn put(&mut self, rng: &mut Rng, me: usize) -> Option<Delta> {
         let Context { dots, seen, .. } = rng.pick(&self.contexts)?.clone();
         self.removed
@@ -428,7 +430,7 @@ impl World {
         Some(self.replicas[me].commit(ROW, value(rng.below(1000).into(), seen), dots))
     }
 
-    /// The stand-in forgets, after a sync with W owners. What it reads next may come from the one that was out of reach.
+    /// Drops the stand-in's data after W owners have synced from it. Its next sync may be from the owner that was left out.
     fn forget(&mut self, rng: &mut Rng) {
         let unreachable = below(rng, OWNERS);
         for owner in (0..OWNERS).filter(|owner| *owner != unreachable) {
@@ -466,7 +468,7 @@ impl World {
         (!spent.is_empty()).then(|| self.replicas[me].remove_dots(ROW, spent))
     }
 
-    /// When all is quiet a counter tombstone stays only for the sake of a share that lives.
+    /// Checks that, after convergence, every remaining counter tombstone refers to a live counter share.
     fn only_needed_tombstones_are_left(&self) -> Outcome {
         let cell = self.replicas[0].visible(ROW);
         let lives = |run: Dot| {
@@ -486,8 +488,8 @@ impl World {
         }
     }
 
-    /// Every owner and every actor that it names has the counter tombstone, every owner has all dots that those actors gave so far,
-    /// and none of them holds a live version of a share that it names.
+    /// Returns whether a counter tombstone can be collected: every owner and every actor that it names has it, every owner has
+    /// all dots that those actors have issued, and none of them holds a live version of a named share.
     fn is_spent(&self, counter_tombstone: Dot, seen: &Seen) -> bool {
         let named = |replica: &&Replica| seen.iter().any(|(run, ..)| run.actor == replica.actor);
         let (owners, stand_in) = self.replicas.split_at(OWNERS);
@@ -550,12 +552,12 @@ impl World {
         }
     }
 
-    /// What a client reads.
+    /// Returns the counter value that a client reads.
     fn value(&self, cell: &Cell) -> i128 {
         base(cell) + total(cell.versions().iter(), &self.sees(cell)).unwrap_or(0)
     }
 
-    /// What it ought to read.
+    /// Returns the counter value that the oracle expects.
     fn wanted(&self, cell: &Cell) -> i128 {
         let counted = (0..self.added.len()).filter(|increment| !self.removed.contains(increment));
         base(cell)
@@ -565,7 +567,7 @@ impl World {
     }
 }
 
-/// The live versions of a replica's own shares that began after it last forgot.
+/// Returns the live versions of the counter shares that `replica` has started since it last dropped its data.
 fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot, &'a Version)> {
     let runs = cell
         .versions()
@@ -582,7 +584,7 @@ fn value(base: i128, seen: Seen) -> Payload {
     })
 }
 
-/// The value that a plain read answers.
+/// Returns the sibling that GET shows.
 fn winner(cell: &Cell) -> Option<&Value> {
     let values = cell
         .versions()
@@ -605,7 +607,7 @@ fn base(cell: &Cell) -> i128 {
     })
 }
 
-/// The wrong merge: the larger sum of a share is taken for the later one.
+/// Merges incorrectly on purpose: keeps the larger sum of a counter share instead of the later one.
 fn note_larger(seen: &mut Seen, run: Dot, counter: u64, sum: i128) {
     if seen.of(run).is_none_or(|(_, known)| known < sum) {
         seen.retain(|name| name != run);

@@ -1,5 +1,4 @@
-//! Rule 9 (digests): a key's digest and count describe visible versions, also when a clear hides them before they are
-//! swept.
+//! Rule 9 (digests): a key's digest and count exclude versions that a range tombstone hides, even before they are purged.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -11,16 +10,16 @@ use super::seeds::{Outcome, holds, is_caught};
 use super::world::{Delta, Replica, Row, Sweeping, below, broadcast, take};
 
 #[test]
-fn digest_and_count_stay_true_when_a_clear_sets_them_to_zero_by_the_rule() {
+fn digest_and_count_stay_correct_under_range_tombstones() {
     holds("digest", 400, |seed| digests(seed, true));
 }
 
 #[test]
-fn setting_digest_and_count_to_zero_on_every_clear_is_caught() {
+fn the_model_fails_if_every_range_tombstone_resets_digest_and_count() {
     is_caught("digest, always zero", 20, |seed| digests(seed, false));
 }
 
-/// A replica with what it keeps in the head of its one key.
+/// A replica with one key, and the incrementally maintained summary of that key.
 struct Tracked {
     replica: Replica,
     /// Digest and count; none when the key must be scanned before they are used.
@@ -47,7 +46,7 @@ impl Tracked {
         });
     }
 
-    /// A change of one row changes the summary by the row's own part.
+    /// Applies a change to one row, and updates the digest and count incrementally.
     fn around<T>(&mut self, row: Row, change: impl FnOnce(&mut Replica) -> T) -> T {
         let (old, old_count) = part(row, &self.replica.visible(row));
         let done = change(&mut self.replica);
@@ -67,7 +66,7 @@ impl Tracked {
     }
 }
 
-/// What a row contributes to digest and count.
+/// Returns a row's contribution to the digest and the count.
 fn part(row: Row, cell: &Cell) -> (u64, u64) {
     if cell.is_empty() {
         return (0, 0);

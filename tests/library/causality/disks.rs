@@ -1,5 +1,5 @@
-//! Rule 6 (amnesia) on the real replica: disks that lose their end, go back to an older state, or are empty; and nodes
-//! that come back by what their own mark and the others tell them.
+//! Rule 6 (amnesia) on the production replica: disks lose unsynced writes, roll back or are wiped, and nodes recover from their
+//! local state and their peers.
 
 use redynamo::base::rng::Rng;
 use redynamo::model::Fault;
@@ -11,40 +11,40 @@ use super::world::{below, other, take};
 
 const KEYS: u8 = 4;
 
-/// How a node comes back.
+/// How a node recovers after a possible loss of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Return {
-    /// Unproven until it has synced with both others; amnesiac until then as well; a new actor when it is doubted.
+    /// Correct: the node syncs from both peers before it counts in quorums, and takes a new actor id if it may have reused dots.
     Right,
-    /// Wrong: only one other is asked.
+    /// Wrong: the recovering node syncs from only one peer.
     AsksOne,
-    /// Wrong: nobody is asked.
+    /// Wrong: the recovering node syncs from no peer.
     AsksNobody,
 }
 
 #[test]
-fn what_two_acknowledged_outlives_any_one_disk() {
+fn a_write_on_two_replicas_survives_any_single_disk_failure() {
     holds("disks, real replica", 80, |seed| run(seed, Return::Right));
 }
 
 #[test]
-fn wrong_ways_to_come_back_are_caught() {
+fn the_model_fails_if_a_node_recovers_from_too_few_peers() {
     is_caught("disks, one is asked", 60, |seed| run(seed, Return::AsksOne));
     is_caught("disks, nobody is asked", 60, |seed| {
         run(seed, Return::AsksNobody)
     });
 }
 
-/// What befalls a disk.
+/// A kind of crash, and its effect on the disk.
 #[derive(Debug, Clone, Copy)]
 enum WriteOutcome {
-    /// The process ends; the machine goes on.
+    /// The process is killed, but the machine keeps running.
     Killed,
-    /// The machine goes down: what was not synced is gone.
+    /// The machine loses power, and with it all unsynced writes.
     PowerCut,
-    /// The rows and the mark are those of a while ago: a restored backup, on the same disk.
+    /// An older backup is restored onto the same disk.
     RolledBack,
-    /// Another disk, empty.
+    /// The disk is replaced with an empty one.
     Wiped,
 }
 
@@ -76,7 +76,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
                     Err(_) => return Err("refused"),
                 };
                 ghost.note(&told)?;
-                // Acknowledged by two; the third may hear of it or not.
+                // Two replicas acknowledge the write; the third may or may not receive it.
                 tell(&mut machines, near, &told, rule)?;
                 network.push((3 - me - near, told));
             }
@@ -118,7 +118,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
     ghost.judge(&converge(&machines, KEYS)?)
 }
 
-/// A delta arrives; a machine that doubts itself because of it comes back first, and then takes it.
+/// Delivers a delta. If the delta reveals that the receiver has lost data, the receiver recovers first and then applies it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
     let doubted = machines[to].replica.identity().is_doubted();
@@ -168,7 +168,7 @@ fn befall(rng: &mut Rng, me: &mut Machine, outcome: WriteOutcome, backup: Option
     );
 }
 
-/// What a node does before it counts again. It loses what others have if that is wrong: at most one is down at a time.
+/// Recovers a node before it counts in quorums again. At most one node is down at a time, so only a wrong `rule` loses data.
 fn come_back(machines: &mut [Machine], me: usize, near: usize, rule: Return) -> Outcome {
     let others = [near, 3 - me - near];
     let asked = match rule {

@@ -1,5 +1,5 @@
-//! Rule 10 (expiry): what two sides did to a key and its time to live must be what some order of their commands would
-//! have done; clocks decide nothing but on which side of a deadline a write fell.
+//! Rule 10 (expiry): concurrent changes to a key and its TTL merge to the result of some serial order. Wall clocks decide only
+//! whether a write came before or after a deadline.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::world::{Delta, Replica, below};
 
 const ROW: (u8, u8) = (0, 0);
 
-/// A command, as far as it matters here.
+/// A simplified command on a string key.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Command {
     Set(char),
@@ -26,16 +26,17 @@ enum Command {
 }
 use Command::*;
 
-/// Where deadlines live.
+/// Where a key's expiry deadline is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    /// SET's in its own version, EXPIRE's and PERSIST's in one that binds to the generations it saw: right.
+    /// Correct: SET stores the deadline with its value. EXPIRE and PERSIST write a separate version, bound to the values that
+    /// they saw.
     Bound,
     /// Wrong: EXPIRE writes the value again.
     InValue,
-    /// Wrong: always in a version of its own; without deadline there is none.
+    /// Wrong: the deadline is always a separate version, which a key without a TTL lacks.
     Apart,
-    /// Wrong: always in a version of its own, which SET and PERSIST write too.
+    /// Wrong: the deadline is always a separate version, which plain SET and PERSIST write too.
     ApartAlways,
 }
 
@@ -46,7 +47,7 @@ const SIDES: [Command; 5] = [Set('x'), SetEx('y', 10), Expire(20), Expire(30), P
 const START: Command = SetEx('o', 50);
 
 #[test]
-fn every_pair_of_commands_on_two_sides_is_like_one_after_the_other() {
+fn two_concurrent_ttl_commands_merge_to_a_serial_result() {
     let pairs = || {
         SIDES
             .iter()
@@ -66,7 +67,7 @@ fn every_pair_of_commands_on_two_sides_is_like_one_after_the_other() {
 }
 
 #[test]
-fn several_commands_on_two_sides_are_like_some_order_of_them_all() {
+fn concurrent_sequences_of_ttl_commands_merge_to_a_serial_result() {
     holds("expiry, several commands", 3000, |seed| {
         several(seed, Rule::Bound)
     });
@@ -100,13 +101,13 @@ fn several(seed: u64, rule: Rule) -> Outcome {
     }
 }
 
-/// Runs both sides, merges in both directions, and looks for an order of all commands with the same outcome.
+/// Runs `a` and `b` on separate replicas, merges both ways, and returns whether some serial order gives the same result.
 fn is_serial(rule: Rule, start: &[Command], a: &[Command], b: &[Command]) -> bool {
     let orders: BTreeSet<Reading> = interleavings(a, b)
         .iter()
         .map(|order| in_order(start.iter().chain(order).copied()))
         .collect();
-    // Whichever side is later by the clock.
+    // Try each replica as the one with the later timestamps.
     [(100, 200), (200, 100)].into_iter().all(|(at_a, at_b)| {
         let (mut one, mut other) = (Replica::new(0), Replica::new(1));
         start
@@ -145,7 +146,7 @@ fn interleavings(a: &[Command], b: &[Command]) -> Vec<Vec<Command>> {
     .concat()
 }
 
-/// What one Redis does.
+/// Returns the result of running the commands serially, as a single Redis would.
 fn in_order(commands: impl Iterator<Item = Command>) -> Reading {
     commands.fold(None, |state: Reading, command| match (command, state) {
         (Set(c), _) => Some((c.to_string(), None)),
@@ -161,7 +162,7 @@ fn in_order(commands: impl Iterator<Item = Command>) -> Reading {
     })
 }
 
-/// What a replica makes of a command.
+/// Runs a command on a replica at time `at`.
 fn run(me: &mut Replica, rule: Rule, command: Command, at: u64) {
     let (cell, stamp) = (me.visible(ROW), Stamp::at(at));
     let all: Vec<Dot> = cell.dots().collect();
@@ -224,7 +225,7 @@ fn set(
     }
 }
 
-/// APPEND, and SET with KEEPTTL: the generation goes on.
+/// Runs APPEND or SET KEEPTTL. The new value inherits the old value's generation, and so its TTL.
 fn carry_on(
     me: &mut Replica,
     old: Option<(&Version, &Value)>,
@@ -289,12 +290,12 @@ fn expire(
     }
 }
 
-/// What GET and PTTL answer.
+/// Returns the value and deadline that a client would read.
 fn read(cell: &Cell, rule: Rule) -> Reading {
     let (version, value) = winner(cell)?;
     let deadline = match rule {
         Rule::Bound | Rule::InValue => of_value(version, value, cell.versions()),
-        // Without a value in it a row's deadline is that of the key as a whole.
+        // These variants compute one deadline for the whole key from the expiry versions alone.
         Rule::Apart | Rule::ApartAlways => of_key(&expiries(cell).cloned().collect::<Vec<_>>()),
     };
     Some((
@@ -322,7 +323,7 @@ fn expiries(cell: &Cell) -> impl Iterator<Item = &Version> {
         .filter(|version| matches!(version.payload, Payload::Expiry(_)))
 }
 
-// --- counters without a base: one deadline for the key as a whole
+// A counter created by INCR has no base value, so its deadline applies to the whole key.
 
 fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> Delta {
     let cell = me.visible(ROW);
@@ -360,8 +361,7 @@ fn expire_key(me: &mut Replica, deadline: Option<u64>, at: u64) -> Delta {
     )
 }
 
-/// The causal delete of what has expired: the versions that the deadline hides and the expiry itself, no more. A counter tombstone
-/// remembers the sums.
+/// Deletes only the expired versions and the expiry itself. A counter tombstone records the deleted sums.
 fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let cell = me.visible(ROW);
     let deadline = of_key(cell.versions());
@@ -381,7 +381,7 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     })
 }
 
-/// What a client reads at `now`; none when the key is absent.
+/// Returns the counter's value at time `now`, or `None` if the key is absent.
 fn count(me: &Replica, now: u64) -> Option<i128> {
     let cell = me.visible(ROW);
     let deadline = of_key(cell.versions());
@@ -395,7 +395,7 @@ fn count(me: &Replica, now: u64) -> Option<i128> {
 }
 
 #[test]
-fn of_concurrent_deadlines_the_longest_wins_and_persist_beats_all() {
+fn the_latest_concurrent_deadline_wins_and_persist_overrides_all() {
     for start in [Some(START), None] {
         for (commands, wins) in [
             ([Some(20), Some(30)], Deadline::At(30)),
@@ -426,7 +426,7 @@ fn of_concurrent_deadlines_the_longest_wins_and_persist_beats_all() {
 }
 
 #[test]
-fn a_deadline_follows_its_value_through_append_and_keepttl_but_not_through_set() {
+fn a_concurrent_expire_survives_append_and_keepttl_but_not_set() {
     for (carries, reading) in [
         (Append('!'), Some(("o!".to_string(), Some(70)))),
         (SetKeepTtl('k'), Some(("k".to_string(), Some(70)))),
@@ -443,7 +443,7 @@ fn a_deadline_follows_its_value_through_append_and_keepttl_but_not_through_set()
 }
 
 #[test]
-fn an_expiry_that_outlived_a_delete_does_not_touch_the_next_value() {
+fn an_expire_concurrent_with_del_does_not_affect_the_next_value() {
     let (mut one, mut other) = (Replica::new(0), Replica::new(1));
     run(&mut one, Rule::Bound, START, 1);
     other.sync_from(&one);
@@ -459,7 +459,7 @@ fn an_expiry_that_outlived_a_delete_does_not_touch_the_next_value() {
 }
 
 #[test]
-fn a_counter_that_is_made_anew_must_supersede_the_expiry_that_is_there() {
+fn a_recreated_counter_must_supersede_a_leftover_expiry() {
     let (mut one, mut other) = (Replica::new(0), Replica::new(1));
     increment(&mut one, 5, Vec::new(), 1);
     other.sync_from(&one);
@@ -489,7 +489,7 @@ fn a_counter_that_is_made_anew_must_supersede_the_expiry_that_is_there() {
 }
 
 #[test]
-fn a_counter_with_a_base_ends_with_its_base() {
+fn a_counter_initialized_by_set_keeps_the_deadline_of_that_set() {
     let mut one = Replica::new(0);
     run(&mut one, Rule::Bound, SetEx('7', 50), 1);
     increment(&mut one, 5, Vec::new(), 2);
@@ -498,7 +498,7 @@ fn a_counter_with_a_base_ends_with_its_base() {
 }
 
 #[test]
-fn a_write_after_the_deadline_outlives_the_expiry_and_its_delete() {
+fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
     let (mut one, mut early, mut late) = (Replica::new(0), Replica::new(1), Replica::new(2));
     increment(&mut one, 5, Vec::new(), 10);
     [&mut early, &mut late]
@@ -538,7 +538,7 @@ fn a_write_after_the_deadline_outlives_the_expiry_and_its_delete() {
 }
 
 #[test]
-fn what_is_written_once_a_deadline_is_seen_as_passed_is_not_hidden_by_it() {
+fn a_passed_deadline_does_not_hide_later_writes() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::at(now));
         let has_passed = deadline.hides(Stamp::at(50), now);
@@ -547,7 +547,7 @@ fn what_is_written_once_a_deadline_is_seen_as_passed_is_not_hidden_by_it() {
             now > 100,
             "as Redis: a key lives to the end of its millisecond"
         );
-        // An equal deadline, set elsewhere at the same time, must let it be.
+        // A write made after the deadline has passed must survive an equal deadline from another replica.
         assert_eq!(deadline.hides(written, 1000), !has_passed);
     }
 }

@@ -1,5 +1,5 @@
-//! Rule 4 (handoff) on the real replica: a stand-in gives a region back and forgets all of it together, while deltas
-//! are lost and delayed, syncs are under way, and processes end.
+//! Rule 4 (handoff) on the production replica: a stand-in hands a region off to its owners and drops it atomically, amid lost and
+//! delayed deltas, concurrent syncs and restarts.
 
 use redynamo::base::rng::Rng;
 use redynamo::storage::{Change, Durability, Space, Store};
@@ -8,45 +8,45 @@ use super::real::{Ghost, Machine, REGION, Sync, Told, converge, refused};
 use super::seeds::{Outcome, holds, is_caught};
 use super::world::{below, other, take};
 
-/// The stand-in; owners are those before it.
+/// The index of the stand-in. The owners have the lower indexes.
 const STAND_IN: usize = 3;
 const KEYS: u8 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Forgets {
-    /// All of it, if nothing has come since it was given back.
+    /// Correct: drops rows and clock together, unless a write has arrived since the handoff.
     Right,
-    /// Wrong: whatever came since it was given back.
+    /// Wrong: also drops writes that arrived after the handoff.
     TheRestToo,
-    /// Wrong: the rows go and the clock stays.
+    /// Wrong: drops the rows but keeps the clock.
     RowsOnly,
-    /// Wrong: syncs go on across it.
+    /// Wrong: syncs in progress continue after the data is dropped.
     SyncsGoOn,
 }
 
 #[test]
-fn a_stand_in_that_forgets_all_together_loses_nothing() {
+fn dropping_rows_and_clock_together_after_handoff_loses_no_data() {
     holds("stand-in forgets, real replica", 60, |seed| {
         run(seed, Forgets::Right)
     });
 }
 
 #[test]
-fn a_stand_in_that_forgets_what_it_has_not_given_back_is_caught() {
+fn the_model_fails_if_a_stand_in_drops_writes_before_handing_them_off() {
     is_caught("stand-in forgets the rest, real replica", 60, |seed| {
         run(seed, Forgets::TheRestToo)
     });
 }
 
 #[test]
-fn a_stand_in_that_forgets_rows_only_is_caught() {
+fn the_model_fails_if_a_stand_in_drops_rows_but_keeps_its_clock() {
     is_caught("stand-in forgets rows only, real replica", 60, |seed| {
         run(seed, Forgets::RowsOnly)
     });
 }
 
 #[test]
-fn syncs_that_go_on_while_the_stand_in_forgets_are_caught() {
+fn the_model_fails_if_a_sync_continues_after_a_replica_drops_its_data() {
     is_caught("syncs go on across forgetting, real replica", 60, |seed| {
         run(seed, Forgets::SyncsGoOn)
     });
@@ -89,7 +89,7 @@ fn run(seed: u64, rule: Forgets) -> Outcome {
                     owner.sync_from(&machines[STAND_IN]).map_err(refused)?;
                 }
                 if rng.chance(0.4) {
-                    // Something comes that nobody has pulled.
+                    // A write arrives after the owners have synced from the stand-in.
                     change(&mut rng, &machines, STAND_IN, &mut ghost, &mut Vec::new())?;
                 }
                 forget(&mut machines[STAND_IN], before, rule);
@@ -101,7 +101,7 @@ fn run(seed: u64, rule: Forgets) -> Outcome {
     ghost.judge(&converge(&machines, KEYS)?)
 }
 
-/// A SET or a DEL, told to all owners and perhaps to the stand-in.
+/// Runs a random SET or DEL, and sends its delta to all owners and sometimes to the stand-in.
 fn change(
     rng: &mut Rng,
     machines: &[Machine],

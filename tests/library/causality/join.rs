@@ -1,5 +1,5 @@
-//! Rule 1 (clock join), rule 4 (handoff) and rule 8 (client contexts): when a peer's clock may be joined, what a
-//! stand-in may let go, what a client's context may name.
+//! Rule 1 (clock join), rule 4 (handoff) and rule 8 (client contexts): when a peer's clock may be merged, which state a stand-in
+//! may drop, and which dots a client's context may contain.
 
 use std::collections::BTreeSet;
 
@@ -12,31 +12,31 @@ use super::world::{
     Delta, Ghost, Replica, Row, Snapshot, Sweeping, below, converge, other, pair, take,
 };
 
-/// The stand-in of the five: owners are 0, 1 and 2; 4 is an owner to be.
+/// The index of the stand-in. Replicas 0, 1 and 2 are owners, and 4 is a future owner.
 const STAND_IN: usize = 3;
 
 /// Which clock a sync reads, and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// Read before the comparison, joined after every differing row.
+    /// Correct: the peer's clock is read before rows are compared, and joined after all differing rows are merged.
     Right,
-    /// Like `Right`, but each row is answered with the clock of that time: also right.
+    /// Also correct: like `Right`, but each row is merged against the peer's current clock.
     RowsWithLiveClock,
-    /// Wrong: read when the rows have been merged.
+    /// Wrong: the peer's clock is read after the rows are merged.
     ReadAfterRows,
-    /// Wrong: joined before all differing rows have been merged.
+    /// Wrong: the peer's clock is joined before all differing rows are merged.
     JoinedEarly,
 }
 
-/// What a stand-in lets go of.
+/// The state that a stand-in drops after a handoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Drops {
     Nothing,
-    /// Rows and clock: right.
+    /// Correct: drops rows and clock together.
     RowsAndClock,
-    /// Wrong: the clock stays and says that everything was superseded.
+    /// Wrong: keeps the clock, so the dropped rows appear deleted.
     RowsOnly,
-    /// Wrong: the counter too, so that dots are given twice.
+    /// Wrong: also resets the dot counter, so dots are issued twice.
     Counter,
 }
 
@@ -44,11 +44,11 @@ enum Drops {
 struct Rules {
     order: Order,
     drops: Drops,
-    /// Whether clients write with contexts they got elsewhere.
+    /// Whether clients write with causal contexts read from other replicas.
     contexts: bool,
-    /// Whether whole keys are deleted as well, and swept later.
+    /// Whether whole keys are also deleted with range tombstones, and purged later.
     clears: bool,
-    /// Wrong when false: a sync goes on although a side has let its rows go.
+    /// Whether a sync aborts when either replica drops its rows. `false` is a deliberate bug.
     abort_on_drop: bool,
 }
 
@@ -61,7 +61,7 @@ const RIGHT: Rules = Rules {
 };
 
 #[test]
-fn a_clock_read_before_the_comparison_and_joined_after_the_rows_loses_nothing() {
+fn a_sync_that_reads_the_peer_clock_first_and_merges_it_last_loses_no_data() {
     holds("join", 200, |seed| join(seed, RIGHT));
     holds("join, rows with a live clock", 200, |seed| {
         join(
@@ -75,7 +75,7 @@ fn a_clock_read_before_the_comparison_and_joined_after_the_rows_loses_nothing() 
 }
 
 #[test]
-fn clears_that_are_swept_later_disturb_no_sync() {
+fn syncs_stay_correct_when_tombstoned_rows_are_purged_lazily() {
     let rules = Rules {
         clears: true,
         contexts: true,
@@ -99,7 +99,7 @@ fn clears_that_are_swept_later_disturb_no_sync() {
 }
 
 #[test]
-fn contexts_that_name_unseen_dots_lose_nothing() {
+fn client_contexts_with_versions_unknown_to_the_replica_lose_no_data() {
     holds("join, contexts", 200, |seed| {
         join(
             seed,
@@ -112,7 +112,7 @@ fn contexts_that_name_unseen_dots_lose_nothing() {
 }
 
 #[test]
-fn a_stand_in_may_forget_rows_and_clock_together() {
+fn a_stand_in_can_safely_drop_rows_and_clock_together() {
     let rules = Rules {
         drops: Drops::RowsAndClock,
         ..RIGHT
@@ -130,7 +130,7 @@ fn a_stand_in_may_forget_rows_and_clock_together() {
 }
 
 #[test]
-fn joining_in_the_wrong_order_is_caught() {
+fn the_model_fails_if_a_sync_reads_the_clock_late_or_merges_it_early() {
     is_caught("join, clock read after the rows", 20, |seed| {
         join(
             seed,
@@ -152,7 +152,7 @@ fn joining_in_the_wrong_order_is_caught() {
 }
 
 #[test]
-fn forgetting_too_little_or_too_much_is_caught() {
+fn the_model_fails_if_handoff_drops_too_little_or_too_much_state() {
     is_caught("join, rows go and the clock stays", 20, |seed| {
         join(
             seed,
@@ -181,7 +181,7 @@ fn forgetting_too_little_or_too_much_is_caught() {
     });
 }
 
-/// A sync that reads its peer live; each side may change under it.
+/// A sync in progress, during which both replicas may change.
 struct Sync {
     target: usize,
     peer: usize,
@@ -216,7 +216,8 @@ fn join(seed: u64, rules: Rules) -> Outcome {
                 let Some(delta) = change(&mut rng, &mut replicas[me], row, rules, &contexts) else {
                     continue;
                 };
-                // Under the rule that reuses dots the ghost cannot tell versions apart; what it loses is judged below.
+                // `Drops::Counter` reuses dots on purpose. Ignore that here, so that the final check detects the resulting data
+                // loss.
                 if ghost.note(&delta).is_err() && rules.drops != Drops::Counter {
                     return Err("dot given twice");
                 }
@@ -271,7 +272,7 @@ fn begin(replicas: &[Replica], target: usize, peer: usize) -> Sync {
         target,
         peer,
         clock: theirs.clock.clone(),
-        // As the Merkle trees see it: what a clear hides is in neither.
+        // As in the Merkle trees, versions hidden by a range tombstone are not compared.
         differing: all
             .filter(|row| mine.visible(*row) != theirs.visible(*row))
             .collect(),

@@ -1,5 +1,5 @@
-//! Collections of which two replicas have different parts: compared by digests of ever shorter key ranges, they end with
-//! what the rules say, whatever is written meanwhile; and what travels is what differs.
+//! Syncs of large collections by digests of ever smaller key ranges. Replicas converge despite concurrent writes, and transfer
+//! only the differing rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,12 +14,12 @@ use redynamo::model::{Draft, Fault, RowKey, Ttl};
 use super::real::{Machine, REGION, Sync, Told, refused};
 use super::seeds::{Outcome, holds, is_caught};
 
-/// What the rows of one message may cost, where nobody has to wait for them.
+/// The maximum bytes of rows in one sync message.
 const PAGE: usize = 128 << 10;
 
 const KEYS: [&[u8]; 2] = [b"a", b"b"];
 
-/// Every version that was made, with its row, and those that a command replaced or removed.
+/// The test oracle: every version created, with its row, and the versions that were replaced or removed.
 #[derive(Default)]
 struct Ghost {
     made: BTreeMap<Dot, Bytes>,
@@ -83,12 +83,12 @@ fn remove(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Faul
     })
 }
 
-/// Members that follow each other lie anywhere.
+/// Hashes a member's number into its name, so that consecutive members are scattered.
 fn name(member: u64) -> [u8; 8] {
     member.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()
 }
 
-/// Dots of all that others may see.
+/// Returns the dots of all visible versions, excluding range tombstones.
 pub fn live(machine: &Machine) -> BTreeSet<Dot> {
     let Some(copied) = machine.replica.reader().copy_region(REGION).unwrap() else {
         return BTreeSet::new();
@@ -105,16 +105,16 @@ pub fn live(machine: &Machine) -> BTreeSet<Dot> {
 }
 
 #[test]
-fn large_collections_end_with_what_was_added_and_not_removed_by_who_had_seen_it() {
+fn large_sets_converge_with_observed_remove_semantics() {
     holds("stretches", 40, |seed| diverge(seed, false));
 }
 
 #[test]
-fn a_key_range_that_is_skipped_is_caught() {
+fn the_model_fails_if_a_sync_skips_a_differing_key_range() {
     is_caught("stretches, one skipped", 10, |seed| diverge(seed, true));
 }
 
-/// Two replicas that hear of each other by nothing but syncs, which go on while both are written to.
+/// Runs two replicas that exchange data only through syncs, while both take writes.
 fn diverge(seed: u64, skips: bool) -> Outcome {
     let mut rng = Rng::new(seed);
     let machines = Machine::some(2);
@@ -160,10 +160,9 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
     }
 }
 
-/// What messages that did not come, or a pull that ended early, leave: parts of several collections, some large beside small
-/// ones, so that key ranges are cut unevenly and pages end anywhere.
+/// Lost messages and aborted syncs leave gaps in collections. Mixed sizes make key ranges uneven and page boundaries arbitrary.
 #[test]
-fn a_pull_brings_whatever_parts_of_collections_are_missing() {
+fn a_sync_fetches_all_missing_elements_of_collections() {
     holds("parts of collections", 300, parts);
 }
 
@@ -189,7 +188,7 @@ fn parts(seed: u64) -> Outcome {
     let mut sync = Sync::begin(&mine, &theirs).map_err(refused)?;
     sync.page = 16 << 10;
     while sync.step(&mine, &theirs).map_err(refused)? {}
-    // And back: what one side has seen and does not hold is gone on the other.
+    // Sync in reverse too: a row that the first sync missed would be deleted from the source.
     theirs.sync_from(&mine).map_err(refused)?;
     if all.is_subset(&live(&mine)) && all.is_subset(&live(&theirs)) {
         Ok(())
@@ -198,7 +197,7 @@ fn parts(seed: u64) -> Outcome {
     }
 }
 
-/// Members whose names follow each other lie beside each other.
+/// Adds set members whose names sort in numeric order.
 fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
     draft.begin(key, Kind::Set)?;
     for member in members {
@@ -215,7 +214,7 @@ fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<()
 }
 
 #[test]
-fn of_a_large_set_only_that_travels_which_differs() {
+fn syncing_a_large_set_transfers_only_the_differing_members() {
     const MEMBERS: u64 = 200_000;
     let [mine, theirs, new] = [1, 2, 3].map(Machine::new);
     for first in (0..MEMBERS).step_by(5_000) {
@@ -248,7 +247,7 @@ fn of_a_large_set_only_that_travels_which_differs() {
     );
     assert_eq!(live(&mine).len() as u64, MEMBERS - 49);
 
-    // Where one side has nothing, or nearly, nothing is digested.
+    // A nearly empty replica fetches all rows without comparing digests.
     new.run(|draft| add(draft, b"a", 0..1)).unwrap();
     let all = new.sync_counted(&theirs).unwrap();
     println!("all differ: {all:?}");

@@ -1,5 +1,4 @@
-//! Laws that drive every sort of payload: whatever real replicas did, the order, repetition and grouping in which it
-//! reaches others changes nothing.
+//! Property tests over all payload types: the order, duplication and grouping of deltas do not affect the merged state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +59,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..40)
 }
 
-/// What real replicas make of a history: all their deltas, in the order of making.
+/// Runs a history on three replicas, and returns their deltas in order of creation.
 fn deltas(history: &[Step]) -> Vec<Delta> {
     let mut replicas = Replica::some(3);
     let mut made = Vec::new();
@@ -184,7 +183,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
     })
 }
 
-/// A replica that made nothing and heard these.
+/// Returns a new replica that has applied `deltas`.
 fn heard<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
     let mut replica = Replica::new(99);
     deltas.into_iter().for_each(|delta| replica.apply(delta));
@@ -201,14 +200,14 @@ fn heard_lazily<'a>(deltas: impl IntoIterator<Item = &'a Delta>) -> Replica {
     replica
 }
 
-/// `a` after a sync from `b`.
+/// Returns a copy of `a` that has synced from `b`.
 fn merged(a: &Replica, b: &Replica) -> Replica {
     let mut merged = a.clone();
     merged.sync_from(b);
     merged
 }
 
-/// All that two replicas can differ in: rows, clock, and what their clears know beyond the clock.
+/// Returns a replica's comparable state: rows, clock, and the dots of range tombstones that the clock lacks.
 fn state(replica: &Replica) -> (BTreeMap<Row, Cell>, Clock, BTreeSet<(u8, Dot)>) {
     let mut replica = replica.clone();
     (0..2).for_each(|key| replica.sweep(key));
@@ -247,7 +246,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_order_and_any_repetition_of_deltas_end_in_one_state(history in history(), seed: u64) {
+    fn deltas_converge_despite_reordering_and_duplication(history in history(), seed: u64) {
         let deltas = deltas(&history);
         let mut rng = Rng::new(seed);
         let mut shuffled: Vec<&Delta> = deltas.iter().collect();
@@ -260,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn merging_replicas_is_hearing_what_each_of_them_heard(history in history(), a: u64, b: u64, c: u64) {
+    fn merging_replicas_equals_applying_the_union_of_their_deltas(history in history(), a: u64, b: u64, c: u64) {
         let deltas = deltas(&history);
         for hear in [heard, heard_lazily] {
             let [one, two, three] = [a, b, c].map(|mask| hear(subset(&deltas, mask)));
@@ -274,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn a_question_its_answer_and_the_reply_make_two_cells_what_a_merge_makes_them(history in history(), a: u64, b: u64) {
+    fn read_repair_of_a_row_gives_the_same_result_as_a_merge(history in history(), a: u64, b: u64) {
         let deltas = deltas(&history);
         for hear in [heard, heard_lazily] {
             let (before, peer_before) = (hear(subset(&deltas, a)), hear(subset(&deltas, b)));
@@ -291,7 +290,7 @@ proptest! {
     }
 
     #[test]
-    fn cells_changes_and_clocks_survive_their_encodings(history in history()) {
+    fn cells_changes_and_clocks_round_trip_through_their_encodings(history in history()) {
         let deltas = deltas(&history);
         for Delta { change, clear, .. } in &deltas {
             let mut out = Vec::new();
@@ -314,7 +313,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_of_a_change_that_were_bent_decode_or_are_refused(history in history(), at: usize, to: u8, len: usize) {
+    fn decoding_a_corrupted_row_change_does_not_panic(history in history(), at: usize, to: u8, len: usize) {
         for Delta { change, .. } in deltas(&history) {
             let mut out = Vec::new();
             change.put(&mut out);

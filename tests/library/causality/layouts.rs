@@ -1,7 +1,6 @@
-//! Changes of layout as members go through them ([`redynamo::cluster::change`]): every node has its
-//! own copy of what is known, copies merge in any order, and writes and reads take their time while
-//! owners change. What was acknowledged must be read by any node that asks afterwards, whatever
-//! layout it goes by; and every change ends.
+//! A model of layout changes ([`redynamo::cluster::change`]). Each node has its own membership state, gossip merges these in any
+//! order, and slow reads and writes overlap changes of owners. Every later read must see an acknowledged write, and every change
+//! must finish.
 
 use std::collections::BTreeSet;
 
@@ -13,32 +12,32 @@ use redynamo::ring::Partitions;
 use super::seeds::{Outcome, holds, is_caught};
 
 const NODES: usize = 6;
-/// Owners at first; the others join.
+/// The number of initial members. The other nodes join later.
 const FOUNDERS: usize = 4;
 const KEY: Partition = Partition(0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
     Right,
-    /// A node says how far it has come while it still does what it began before.
+    /// Wrong: a node advances the layout change before its requests under the earlier layout have finished.
     UndrainedSteps,
-    /// New owners say that they hold what they have not pulled.
+    /// Wrong: new owners report that they hold a partition without fetching its rows.
     PullsNothing,
-    /// A write needs a quorum of the owners in force alone.
+    /// Wrong: a write needs a quorum of the current owners only, not of the pending owners.
     OneQuorum,
-    /// A node that does not own a partition any more forgets it while others still read it.
+    /// Wrong: a former owner drops a partition while other nodes still read from it.
     DropsEarly,
-    /// A removed node still counts as a future owner.
+    /// Wrong: a removed node still counts as a future owner.
     NoReplacementOwners,
 }
 
 #[test]
-fn what_was_acknowledged_is_read_while_layouts_change_and_changes_end() {
+fn layout_changes_finish_and_reads_see_all_acknowledged_writes() {
     holds("layout changes", 400, |seed| change(seed, Rule::Right));
 }
 
 #[test]
-fn wrong_ways_through_a_change_are_caught() {
+fn the_model_fails_with_incorrect_layout_change_protocols() {
     for rule in [
         Rule::UndrainedSteps,
         Rule::PullsNothing,
@@ -52,7 +51,7 @@ fn wrong_ways_through_a_change_are_caught() {
 }
 
 #[test]
-fn changes_end_although_all_who_were_to_own_something_are_gone_for_good() {
+fn layout_changes_finish_even_if_all_pending_owners_fail_permanently() {
     holds("layout changes of one copy", 600, |seed| {
         change_of_one_copy(seed, Rule::Right)
     });
@@ -70,15 +69,15 @@ struct Node {
     rows: BTreeSet<u32>,
 }
 
-/// A write or a read on its way, by what its coordinator knew when it began.
+/// A read or write in progress, under the layout that its coordinator knew at the start.
 struct Doing {
     by: usize,
-    /// Nothing of it happens before this step.
+    /// The simulation step until which the request is delayed.
     wakes: u64,
     force: InForce,
-    /// What is written; none for a read.
+    /// The row to write, or `None` for a read.
     row: Option<u32>,
-    /// For a read: what had been acknowledged when it began.
+    /// The rows that a read must find: those acknowledged before it began.
     must: BTreeSet<u32>,
     to_ask: Vec<NodeId>,
     asked: BTreeSet<NodeId>,
@@ -92,12 +91,12 @@ struct World {
     doing: Vec<Doing>,
     acknowledged: BTreeSet<u32>,
     written: u32,
-    /// R and W.
+    /// The size of both the read quorum and the write quorum.
     quorum: usize,
     wiped: bool,
-    /// Nodes that are away for good.
+    /// Nodes that have failed permanently.
     gone: BTreeSet<NodeId>,
-    /// Steps so far.
+    /// The number of simulation steps so far.
     now: u64,
 }
 
@@ -105,7 +104,7 @@ fn change(seed: u64, rule: Rule) -> Outcome {
     go_through(World::new(seed, rule, 3))
 }
 
-/// With one owner each, which may go for good while it is to be one.
+/// Runs the model with N = 1, where the only pending owner may fail permanently.
 fn change_of_one_copy(seed: u64, rule: Rule) -> Outcome {
     go_through(World::new(seed, rule, 1))
 }
@@ -161,7 +160,7 @@ impl World {
             acknowledged: BTreeSet::new(),
             written: 0,
             quorum: usize::from(replicas).div_ceil(2),
-            // Nobody else has what the only owner loses.
+            // Disable disk wipes with N = 1: no other replica could restore the data.
             wiped: replicas == 1,
             gone: BTreeSet::new(),
             now: 0,
@@ -207,7 +206,7 @@ impl World {
         to_ask.dedup();
         self.rng.shuffle(&mut to_ask);
         let (row, must) = (writes.then_some(self.written), self.acknowledged.clone());
-        // Some take long.
+        // Delay some requests for a long time.
         let wakes = self.now
             + if self.rng.chance(0.3) {
                 self.rng.below(300)
@@ -226,7 +225,7 @@ impl World {
         });
     }
 
-    /// Something on its way reaches one more node, and ends when it has its quorums.
+    /// Delivers a random pending request to one more node, and completes it once it has its quorums.
     fn go_on(&mut self) -> Outcome {
         let awake: Vec<usize> = (0..self.doing.len())
             .filter(|at| self.doing[*at].wakes <= self.now)
@@ -296,7 +295,7 @@ impl World {
                 .is_some_and(|pending_owners| held(pending_owners));
         if !holds || (self.rule == Rule::DropsEarly && !reads) {
             let given = std::mem::take(rows);
-            // It gives back first.
+            // Hand the dropped rows off to the current owners.
             let owners = now.layout.owners(KEY).to_vec();
             owners
                 .iter()
@@ -319,7 +318,7 @@ impl World {
         }
     }
 
-    /// On an operator's command, node `at` gives a place to one of the nodes, or takes it away.
+    /// Makes node `at` propose adding a random node to the layout or removing it, as an operator would.
     fn propose(&mut self, at: usize) {
         let about = self.pick(NODES);
         let about = self.nodes[about].id;
@@ -338,14 +337,14 @@ impl World {
         }
     }
 
-    /// A node ends, and starts on its disk.
+    /// Restarts a node with its disk intact.
     fn crash(&mut self, at: usize) {
         self.doing.retain(|doing| doing.by != at);
         let Node { id, knows, .. } = &mut self.nodes[at];
         knows.members.get_mut(id).unwrap().incarnation += 1;
     }
 
-    /// A node goes for good that nobody reads from yet, and is removed.
+    /// Permanently fails and removes a node that serves no reads yet.
     fn remove(&mut self, by: usize) {
         let is_read = |id: &NodeId| {
             self.nodes
@@ -379,12 +378,12 @@ impl World {
         }
     }
 
-    /// A node starts on an empty disk, and counts again when it has pulled from enough of those it shares a partition with.
+    /// Restarts a node on an empty disk, and refills it from a quorum of the other owners.
     fn wipe(&mut self, at: usize) {
         self.wiped = true;
         self.crash(at);
         let (id, force) = (self.nodes[at].id, self.nodes[at].knows.in_force());
-        // What it had and nobody was answered for yet is another experiment's.
+        // Drop the pending requests that had reached this node; losing their writes is outside this model.
         self.doing.retain(|doing| !doing.asked.contains(&id));
         self.nodes[at].rows.clear();
         let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
@@ -403,7 +402,7 @@ impl World {
         }
     }
 
-    /// The node that knew of a removal may have gone itself before it told a peer.
+    /// Repeats all removals, since the node that made one may have failed before gossiping it.
     fn remove_again(&mut self) {
         if let Some(node) = self
             .nodes

@@ -1,9 +1,8 @@
-//! A large sorted set is deleted and made again in one step, beside a member that the deletion had
-//! not seen. The replica with that member has to count the rows again and rebuild the index.
+//! A large sorted set is deleted and recreated atomically, while another replica concurrently adds a member. That replica must
+//! recount the rows and rebuild the index.
 //!
-//! Looking for each stored row among the changed ones would cost the square of the size, and hold
-//! the partition for minutes. No time passes in the simulator while a node computes, so it shows
-//! such work only where that reads the disk (`Plant::RowsSoughtFromTheFirst`).
+//! Searching the changed rows for each stored row would take quadratic time and lock the partition for minutes. Computation takes
+//! no simulated time, so the simulator detects such work only if it reads the disk (`Plant::RowsSoughtFromTheFirst`).
 
 use std::ops::Range;
 
@@ -37,7 +36,7 @@ fn sizes(machine: &Machine) -> (u64, u64) {
 }
 
 #[test]
-fn a_large_sorted_set_that_is_made_again_keeps_the_member_that_its_deletion_had_not_seen() {
+fn recreating_a_large_sorted_set_keeps_a_concurrently_added_member() {
     let [coordinator, owner] = [1, 2].map(Machine::new);
     let (_, filled) = coordinator.run(|draft| add(draft, 0..MEMBERS)).unwrap();
     owner.apply(&filled.unwrap()).unwrap();

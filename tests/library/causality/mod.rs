@@ -1,8 +1,8 @@
-//! Causality under test: random histories against the real clocks, cells, counters and expiries, driven as a replica
-//! drives them. Each experiment keeps a ghost of what must be true and compares at the end.
+//! Runs random histories against the production clocks, cells, counters and expiries. Each test tracks the expected state in an
+//! oracle (`Ghost`), and compares at the end.
 //!
-//! Every rule is tested from both sides: the right one must hold for every seed, and each rule that looks right and is
-//! not must be caught, which proves that the experiment can see the fault.
+//! Each rule must hold for every seed. Each plausible but wrong variant must fail for some seed, which shows that the test can
+//! detect the bug.
 //!
 //! `REDYNAMO_SEEDS=n` runs seeds 0 to n of every experiment, `REDYNAMO_SEED=k` runs that one only.
 //! Figures are printed: `cargo test --test library causality:: -- --nocapture`.

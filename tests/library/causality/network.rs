@@ -1,4 +1,4 @@
-//! The base of it all: lossy networks with stale, interleaved syncs; disks that are wiped or rolled back.
+//! Basic convergence: lossy networks, stale and interleaved syncs, and disks that are wiped or rolled back.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ fn nothing_is_lost_or_resurrected_by_a_lossy_network_and_stale_interleaved_syncs
 }
 
 #[test]
-fn what_two_acknowledged_outlives_disks_that_are_wiped_or_rolled_back() {
+fn a_write_on_two_replicas_survives_disk_wipes_and_rollbacks() {
     holds("failing disks, lease outlives the disk", 400, |seed| {
         failing_disks(seed, Disks::LeaseOutlives)
     });
@@ -24,7 +24,7 @@ fn what_two_acknowledged_outlives_disks_that_are_wiped_or_rolled_back() {
 }
 
 #[test]
-fn wrong_ways_back_from_a_failed_disk_are_caught() {
+fn the_model_fails_with_incorrect_disk_recovery_procedures() {
     is_caught("failing disks, synced with one", 40, |seed| {
         failing_disks(seed, Disks::SyncWithOne)
     });
@@ -36,7 +36,7 @@ fn wrong_ways_back_from_a_failed_disk_are_caught() {
     });
 }
 
-/// A sync at work on what the peer was a while ago.
+/// A sync in progress, from an earlier snapshot of the peer.
 struct Sync {
     target: usize,
     peer: Snapshot,
@@ -89,7 +89,7 @@ fn lossy_network(seed: u64) -> Outcome {
 
 fn begin_sync(replicas: &[Replica], target: usize, peer: usize) -> Sync {
     let (peer, mine) = (replicas[peer].snapshot(), &replicas[target].rows);
-    // Equal rows are passed over now, as the Merkle tree passes over them.
+    // Skip rows that are equal at the start, as a Merkle tree comparison would.
     let all = peer.rows.keys().chain(mine.keys()).copied();
     let differing = all
         .filter(|row| peer.rows.get(row) != mine.get(row))
@@ -119,18 +119,19 @@ fn step_sync(rng: &mut Rng, replicas: &mut [Replica], syncs: &mut Vec<Sync>) {
     }
 }
 
-/// How a replica comes back from an older state of its disk.
+/// How a replica recovers after its disk was rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Disks {
-    /// The lease is on a disk of its own: dots go on after it.
+    /// Correct: the reserved range of dots (the lease) survives the rollback, and new dots start above it.
     LeaseOutlives,
-    /// The lease went back as well; a peer's clock with a higher own dot makes it a new actor.
+    /// Correct: the dot lease is rolled back too, and the replica takes a new actor id if a peer knows a later dot of the old
+    /// one.
     AskPeers,
-    /// Wrong: synced with one other, not with all but W−1.
+    /// Wrong: the replica syncs from one peer instead of N − W + 1.
     SyncWithOne,
-    /// Wrong: the dots of the lease that were perhaps not used are marked as seen.
+    /// Wrong: reserved dots that may never have been issued are marked as seen.
     UnusedAreSeen,
-    /// Wrong: the lease went back as well, and nobody asks.
+    /// Wrong: the dot lease is rolled back too, and the replica does not check its peers for later dots.
     LeaseLost,
 }
 
@@ -223,7 +224,7 @@ fn roll_back(
 }
 
 #[test]
-fn a_dot_that_was_never_seen_stays_unseen_after_syncs() {
+fn a_sync_does_not_mark_an_undelivered_write_as_seen() {
     let mut replicas = Replica::some(3);
     let lost = replicas[0].write((0, 0));
     replicas[0].write((0, 1));

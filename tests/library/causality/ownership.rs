@@ -6,21 +6,21 @@ use redynamo::base::rng::Rng;
 use super::seeds::{Outcome, holds, is_caught};
 use super::world::{Delta, Replica, below, take};
 
-/// Old owners are 0, 1 and 2; this one takes the place of 2.
+/// The index of the new owner, which replaces node 2 among the old owners 0, 1 and 2.
 const NEW: usize = 3;
 const W: usize = 2;
 
 #[derive(Debug, Clone, Copy)]
 struct Rules {
-    /// From how many old owners the new one syncs: N − W + 1 is right.
+    /// The number of old owners that the new owner syncs from. Correctness requires N − W + 1.
     synced: usize,
-    /// Whether an old owner is fenced before it is synced from: its acknowledgements name the newer layout then, and a
-    /// coordinator that sees one counts in both layouts.
+    /// Whether an old owner is fenced before the sync. Its acknowledgements then carry the new layout, which makes a coordinator
+    /// require a quorum in both layouts.
     fenced: bool,
 }
 
 #[test]
-fn what_was_acknowledged_has_a_quorum_among_the_new_owners() {
+fn acknowledged_writes_reach_a_quorum_of_the_new_owners() {
     holds("owner change", 2_000, |seed| {
         change(
             seed,
@@ -42,7 +42,7 @@ fn what_was_acknowledged_has_a_quorum_among_the_new_owners() {
 }
 
 #[test]
-fn wrong_ways_to_change_owners_are_caught() {
+fn the_model_fails_if_owners_change_without_fencing_or_enough_syncs() {
     is_caught("owner change, synced from one", 200, |seed| {
         change(
             seed,
@@ -72,7 +72,7 @@ fn wrong_ways_to_change_owners_are_caught() {
     });
 }
 
-/// A write on its way: the nodes that it has yet to reach, and those that have it.
+/// A write in progress, with the nodes that have and have not received it.
 struct Write {
     delta: Delta,
     to_tell: Vec<usize>,
@@ -134,7 +134,7 @@ fn change(seed: u64, rules: Rules) -> Outcome {
             }
         }
     }
-    // Ownership changes if the new owner has synced with enough; what is on its way arrives afterwards.
+    // Complete the ownership change, then deliver the writes that are still in flight.
     to_sync.into_iter().for_each(|old| world.sync_new_from(old));
     for mut write in writes {
         while let Some(to) = write.to_tell.pop() {
@@ -163,8 +163,8 @@ impl World {
         self.owners[NEW].sync_from(&peer);
     }
 
-    /// A write that enough old owners have is acknowledged; one whose coordinator has heard of the newer layout only with
-    /// enough new ones as well.
+    /// Acknowledges a write that W old owners have. If its coordinator has learned of the new layout, W new owners must have it
+    /// too.
     fn finish(&mut self, mut write: Write) {
         if write.newer {
             self.reach(&mut write, NEW);

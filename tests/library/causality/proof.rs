@@ -1,4 +1,4 @@
-//! A pull that checks itself before it concludes anything: whatever went wrong with the rows on their way, nothing is lost.
+//! A sync verifies that all rows have arrived before it joins the peer's clock, so faults in transit lose no data.
 
 use bytes::Bytes;
 use redynamo::base::kind::Kind;
@@ -19,7 +19,7 @@ const FLAWS: [Flaw; 5] = [
 ];
 
 #[test]
-fn whatever_becomes_of_rows_on_their_way_a_pull_that_checks_itself_loses_none() {
+fn a_verified_sync_loses_no_rows_despite_transfer_faults() {
     for flaw in FLAWS {
         holds(&format!("{flaw:?}, checked"), 60, |seed| {
             pulled(seed, flaw, true)
@@ -28,7 +28,7 @@ fn whatever_becomes_of_rows_on_their_way_a_pull_that_checks_itself_loses_none() 
 }
 
 #[test]
-fn without_the_check_they_are_lost() {
+fn an_unverified_sync_loses_rows_under_transfer_faults() {
     for flaw in FLAWS.into_iter().filter(|flaw| *flaw != Flaw::Twice) {
         is_caught(&format!("{flaw:?}, unchecked"), 20, |seed| {
             pulled(seed, flaw, false)
@@ -54,7 +54,7 @@ fn pulled(seed: u64, flaw: Flaw, checks: bool) -> Outcome {
         }
     }
     let all = live(&theirs);
-    // As long as something goes wrong nothing is joined; the network is bad for a while only.
+    // The first four syncs suffer faults and the last two do not. An incomplete sync must not join the clock.
     for tried in 0..6 {
         let mut sync = Sync::begin(&mine, &theirs).map_err(refused)?;
         (sync.page, sync.checks, sync.flaw) =

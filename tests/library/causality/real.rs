@@ -1,4 +1,4 @@
-//! The real replica over a store in memory: what a node keeps of one region, and how tests move it about.
+//! Test helpers that write to, sync and restart a production replica on an in-memory store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
     Applied, Commit, Comparison, Described, LeafRows, Next, Options, Pulling, RangeFindings,
-    Replica, Snapshot, rows_said,
+    Replica, Snapshot, described_row_count,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -22,10 +22,10 @@ use redynamo::storage::{MemoryStore, SyncPolicy};
 
 use super::seeds::Outcome;
 
-/// What the rows of one message may cost, where nobody has to wait for them.
+/// The maximum bytes of rows in one sync message.
 const PAGE: usize = 128 << 10;
 
-/// The region that all tests here are about.
+/// The single region (database and partition) that these tests use.
 pub const REGION: Region = Region {
     db: Db(0),
     partition: Partition(0),
@@ -40,7 +40,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A new one. Its actors are `name` and, should it need others, numbers far above.
+    /// Creates an empty machine whose first actor id is `name`.
     pub fn new(name: u64) -> Machine {
         let store = Arc::new(MemoryStore::new());
         Machine {
@@ -55,13 +55,13 @@ impl Machine {
         (1..=count).map(Machine::new).collect()
     }
 
-    /// Ends the process and starts another one on the same disk: what was committed is there.
+    /// Simulates a process restart, which keeps all committed data.
     pub fn restart(&mut self) {
         self.reopen(false);
         self.replica.identity().prove();
     }
 
-    /// Opens what the disk has; the cluster may know the node from before.
+    /// Reopens the replica from its store. `returning` means that the cluster already knows this node.
     pub fn reopen(&mut self, returning: bool) {
         let fresh = self.fresh_actor();
         self.replica = Arc::new(open_as(&self.store, fresh.0, returning));
@@ -75,18 +75,18 @@ impl Machine {
         self.restart();
     }
 
-    /// An id that nobody has had.
+    /// Returns an unused actor id.
     pub fn fresh_actor(&mut self) -> ActorId {
         self.opened += 1;
         ActorId(self.name * 1_000_000 + self.opened)
     }
 
-    /// What is submitted reaches the store.
+    /// Writes all pending changes to the store.
     pub fn commit(&self) {
         self.replica.committer().commit_pending();
     }
 
-    /// Runs a command over a draft; what it changed is committed, and returned as others are told it.
+    /// Runs and commits a command. Returns its result and the delta for the other replicas.
     pub fn run<T>(
         &self,
         command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
@@ -118,13 +118,12 @@ impl Machine {
         Ok((answer, commit.and_then(|commit| commit.replicated)))
     }
 
-    /// A plain SET.
     pub fn set(&self, key: u8, value: &str) -> Result<Told, Fault> {
         let (_, told) = self.run(|draft| set(draft, key, value))?;
         Ok(told.expect("a SET changes something"))
     }
 
-    /// A DEL; nothing if there is nothing.
+    /// Deletes a key. Returns `None` if it does not exist.
     pub fn delete(&self, key: u8) -> Result<Option<Told>, Fault> {
         Ok(self.run(|draft| draft.remove(&[key]))?.1)
     }
@@ -135,7 +134,6 @@ impl Machine {
         applied
     }
 
-    /// Dots of a key.
     pub fn dots(&self, key: u8) -> Vec<Dot> {
         self.replica
             .reader()
@@ -145,7 +143,7 @@ impl Machine {
             .collect()
     }
 
-    /// All live dots.
+    /// Returns the dots of all live versions of the keys `0..keys`.
     pub fn live(&self, keys: u8) -> BTreeSet<Dot> {
         (0..keys).flat_map(|key| self.dots(key)).collect()
     }
@@ -175,7 +173,7 @@ impl Machine {
         Ok(sync.traffic)
     }
 
-    /// Reads a key with a peer's help, as a coordinator does that asks before it evaluates.
+    /// Reconciles a key with a peer in both directions, as a quorum read does.
     pub fn hear(&self, key: u8, peer: &Machine) -> Result<(), Fault> {
         let answer = peer
             .replica
@@ -197,7 +195,7 @@ impl Machine {
     }
 }
 
-/// A delta as it travels.
+/// A delta as it is sent to other replicas.
 #[derive(Debug, Clone)]
 pub struct Told {
     pub delta: Delta,
@@ -205,7 +203,7 @@ pub struct Told {
 }
 
 impl Told {
-    /// The dots that it gives.
+    /// Returns the dots of the new versions.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.delta
             .rows
@@ -213,7 +211,7 @@ impl Told {
             .flat_map(|(_, change)| change.new.iter().map(|version| version.dot))
     }
 
-    /// The dots that it replaced.
+    /// Returns the dots of the versions that the delta replaces.
     pub fn superseded(&self) -> impl Iterator<Item = Dot> + '_ {
         self.delta
             .rows
@@ -222,7 +220,7 @@ impl Told {
     }
 }
 
-/// What ought to be there.
+/// The test oracle, which tracks the versions that must be live.
 #[derive(Default)]
 pub struct Ghost {
     made: BTreeSet<Dot>,
@@ -230,7 +228,7 @@ pub struct Ghost {
 }
 
 impl Ghost {
-    /// Takes note of a change that was made. Fails if a dot is given twice.
+    /// Records a write. Fails if a dot is issued twice.
     pub fn note(&mut self, told: &Told) -> Outcome {
         self.gone.extend(told.superseded());
         if told.dots().all(|dot| self.made.insert(dot)) {
@@ -240,7 +238,7 @@ impl Ghost {
         }
     }
 
-    /// Whether exactly those versions live that nothing superseded.
+    /// Checks that `live` contains exactly the versions that were never superseded.
     pub fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
         let wanted: BTreeSet<Dot> = self.made.difference(&self.gone).copied().collect();
         if !wanted.is_subset(live) {
@@ -253,59 +251,58 @@ impl Ghost {
     }
 }
 
-/// A replica refused what it should not have.
+/// Turns an unexpected replica error into a test failure.
 pub fn refused(_: Fault) -> &'static str {
     "refused"
 }
 
-/// What may become of rows on their way, or of what is said of them.
+/// A fault injected into the rows that a sync transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
-    /// One is not there.
+    /// One row is dropped in transit.
     Skipped,
-    /// All of them come once more.
+    /// A page of rows is delivered twice.
     Twice,
-    /// The end of a page is missing, and what lay behind it is not asked about.
+    /// A page of rows is truncated, and the rest is never requested.
     CutOff,
-    /// Two have each other's content.
+    /// Two rows have their contents swapped.
     Misplaced,
-    /// One that is there is said not to be.
+    /// An existing row is reported as absent.
     TakenForGone,
 }
 
-/// A sync that reads its peer live, question by question; each side may change under it.
+/// A sync that advances one request at a time, while both replicas may change.
 pub struct Sync {
     peer: Arc<Snapshot>,
     pulling: Pulling,
-    /// Leaves that were not the same when it began, with their hashes at the peer.
+    /// The Merkle leaves that differed when the sync began, with the peer's hashes.
     differed: Vec<(u16, u128)>,
-    /// It sees to it that all rows have come before it joins anything.
+    /// Whether the sync verifies that all rows have arrived before it joins the peer's clock.
     pub checks: bool,
-    /// What goes wrong now and then.
+    /// The fault to inject at random, if any.
     pub flaw: Option<(Flaw, Rng)>,
     mine: u64,
     comparison: Comparison,
-    /// Bytes of rows in one answer.
+    /// The maximum bytes of rows in one response.
     pub page: usize,
-    /// Wrong when set: what the sides forget meanwhile is not noticed.
+    /// Deliberate bug: the sync continues after either replica has dropped its data.
     pub blind: bool,
-    /// Wrong when set: now and then a key range that differs is taken for equal.
+    /// Deliberate bug: some differing key ranges are treated as equal.
     pub skips: bool,
-    /// What it took.
     pub traffic: Traffic,
 }
 
-/// What two replicas have told each other.
+/// Statistics on the messages of one sync.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Traffic {
     pub questions: usize,
-    /// The longest of them, in bytes.
+    /// The size of the largest request, in bytes.
     pub longest: usize,
-    /// Of questions and answers together, without rows.
+    /// The total size of requests and responses, excluding rows.
     pub bytes: usize,
     /// Rows that were sent.
     pub rows: usize,
-    /// The most bytes of them in one answer.
+    /// The most bytes of rows in a single response.
     pub largest: usize,
     /// Rows that the peer read.
     pub read: usize,
@@ -348,7 +345,7 @@ impl Sync {
         })
     }
 
-    /// Merges what one question brings, or joins the clocks at the end; says whether there is more to do.
+    /// Sends one request and merges its rows, or joins the clocks at the end. Returns whether work remains.
     pub fn step(&mut self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
         peer.commit();
         me.commit();
@@ -388,10 +385,10 @@ impl Sync {
                 } else {
                     self.mine
                 };
-                // The wrong variants claim a proof too: their tests show what is lost by it.
+                // The deliberately wrong variants also mark the sync as verified, so that their tests reach the data loss.
                 self.pulling.note_proven();
                 if self.blind {
-                    // A restart drops the proof too, and the replica would assert that.
+                    // Bypass `join`, which asserts that the sync was verified: a restart clears that state.
                     me.replica
                         .anti_entropy()
                         .join_copy(REGION, &self.peer, mine)?;
@@ -412,7 +409,7 @@ impl Sync {
         Ok(true)
     }
 
-    /// What arrives of rows.
+    /// Injects the configured fault into a page of rows.
     fn harm(&mut self, me: &Machine, mut rows: LeafRows) -> LeafRows {
         let Some((flaw, rng)) = self.flaw.as_mut().filter(|_| !rows.is_empty()) else {
             return rows;
@@ -436,7 +433,7 @@ impl Sync {
         rows
     }
 
-    /// Whether all rows have come; what has not is put back.
+    /// Returns whether all rows have arrived, and fetches any that are missing.
     fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
         let due = self.pulling.due();
         let leaves = me.replica.anti_entropy().unlike(REGION, &self.differed);
@@ -468,7 +465,7 @@ impl Sync {
     fn count(&mut self, key_ranges: Vec<Described>, found: &RangeFindings) {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
-        self.traffic.read += rows_said(&key_ranges);
+        self.traffic.read += described_row_count(&key_ranges);
         Request::Sync(SyncRequest::Compare {
             region: REGION,
             key_ranges,
@@ -488,7 +485,7 @@ impl Sync {
     }
 }
 
-/// Syncs everyone with everyone until all must be equal, and says which dots live.
+/// Syncs all pairs of replicas, checks that they are equal, and returns the live dots.
 pub fn converge(machines: &[Machine], keys: u8) -> Result<BTreeSet<Dot>, &'static str> {
     for _ in 0..3 {
         for me in machines {
@@ -513,12 +510,11 @@ pub fn set(draft: &mut Draft, key: u8, value: &str) -> Result<(), Fault> {
     )
 }
 
-/// The row of a key.
 pub fn row(key: u8) -> Bytes {
     RowKey::head(REGION.db, &[key])
 }
 
-/// A replica of one region on a disk.
+/// Opens a single-region replica on `store`.
 pub fn open(store: &Arc<MemoryStore>, fresh: u64) -> Replica {
     open_as(store, fresh, false)
 }

@@ -1,14 +1,14 @@
-//! Running an experiment over many seeds.
+//! Runs a randomized test over many seeds.
 
 use std::collections::BTreeMap;
 use std::env;
 use std::fmt;
 use std::thread;
 
-/// How a run ended: well, or with the name of what went wrong.
+/// The result of one seed. An error names the violation.
 pub type Outcome = Result<(), &'static str>;
 
-/// An experiment whose rule is right: no seed may fail.
+/// Asserts that `run` succeeds for every seed.
 pub fn holds(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
     let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds), run, false);
     println!("{name}: {tally}");
@@ -19,9 +19,9 @@ pub fn holds(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
     }
 }
 
-/// An experiment whose rule is wrong: some seed must fail, or the experiment is blind.
+/// Asserts that `run`, which has a deliberate bug, fails for some seed.
 pub fn is_caught(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
-    // The first seed that fails is enough, unless figures are asked for; and then never fewer than it takes.
+    // Stop at the first failure, unless `REDYNAMO_SEEDS` requests statistics. That variable can only raise the number of seeds.
     let asked = number("REDYNAMO_SEEDS");
     let tally = Tally::of(asked.unwrap_or(seeds).max(seeds), run, asked.is_none());
     println!("{name} (wrong on purpose): {tally}");
@@ -32,7 +32,7 @@ pub fn is_caught(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
     );
 }
 
-/// What became of the runs.
+/// Counts of runs and failures.
 struct Tally {
     runs: u64,
     failures: BTreeMap<&'static str, u64>,
@@ -71,7 +71,7 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Says which seed ran when something panicked.
+/// Prints the current seed if the test panics.
 struct NameOnPanic(u64);
 
 impl Drop for NameOnPanic {

@@ -1,8 +1,8 @@
 //! A model of rule 17 (intents), rule 18 (fences) and rule 19 (attempts), with the real parts, intents, fences and clocks.
 //!
-//! Two regions have three owners and one key each, so an owner's clock stands for its rows. Writes, takeovers and replacements
-//! of owners are tasks, which may be delayed for any time at each [`delay`]. All that shows the outcome of a step tells the
-//! ghost: a reply, a verdict, a changed clock, and every read that a coordinator could answer. They must all agree.
+//! Two regions have three owners and one key each, so an owner's clock represents its rows. Writes, takeovers and replacements of
+//! owners are tasks, which may stall at each [`delay`]. An oracle checks that replies, commit decisions, clocks and all possible
+//! reads agree on the outcome of each step.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use redynamo::model::intent::{Fence, Intent, Part};
 use self::Wrong::*;
 use super::seeds::{Outcome, holds, is_caught};
 
-/// Each breaks one clause of a rule.
+/// Deliberate bugs. Each violates one clause of the commit protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wrong {
     DotIssuedAgain,
@@ -61,12 +61,12 @@ enum Wrong {
 }
 
 #[test]
-fn every_step_has_one_outcome_and_no_command_is_done_twice() {
+fn every_commit_has_one_outcome_and_no_command_is_applied_twice() {
     holds("steps", 5_000, |seed| run(seed, None));
 }
 
 #[test]
-fn wrong_rules_for_intents_are_caught() {
+fn the_model_fails_with_incorrect_commit_protocols() {
     are_caught(&[
         DotIssuedAgain,
         IntentListsOnlyItsPart,
@@ -82,7 +82,7 @@ fn wrong_rules_for_intents_are_caught() {
 }
 
 #[test]
-fn wrong_rules_for_fences_are_caught() {
+fn the_model_fails_with_incorrect_fencing_protocols() {
     are_caught(&[
         TermNotGranted,
         FencesNotRead,
@@ -106,7 +106,7 @@ fn wrong_rules_for_fences_are_caught() {
 }
 
 #[test]
-fn wrong_rules_for_attempts_are_caught() {
+fn the_model_fails_with_incorrect_rules_for_resending_writes() {
     are_caught(&[
         AttemptUnderAnyTerm,
         ReplyNotInIntent,
@@ -126,10 +126,10 @@ fn are_caught(all: &[Wrong]) {
 }
 
 const OWNERS: usize = 3;
-/// The place of the node that is about to replace an owner.
+/// The index of the node that is about to replace an owner.
 const PENDING: usize = OWNERS;
 
-/// A region, and the place of one of its owners.
+/// The index of a region, and the index of one of its owners.
 type Place = (usize, usize);
 
 #[derive(Default)]
@@ -138,19 +138,19 @@ struct Owner {
     fence: Option<Fence>,
     intents: BTreeMap<Part, Intent>,
     clock: Clock,
-    /// Those of the intents that it has applied.
+    /// The client replies from the intents that this owner has applied.
     replies: BTreeSet<Bytes>,
-    /// When it became an owner.
+    /// The logical time at which this node became an owner.
     since: u64,
     is_down: bool,
     reign: Reign,
 }
 
-/// What a coordinator has in memory, until it takes over again or is replaced.
+/// A coordinator's in-memory state, which is lost when it takes over again or is replaced.
 #[derive(Default)]
 struct Reign {
     began: u64,
-    /// Its own, once it serves.
+    /// The fence of this coordinator's term. `None` until the takeover completes.
     fence: Option<Fence>,
     is_locked: bool,
     chosen: BTreeSet<Part>,
@@ -183,7 +183,7 @@ struct Attempt {
     term: Term,
 }
 
-/// What the ghost knows of a step.
+/// The oracle's record of one step (an atomic commit).
 struct Step {
     parts: Vec<Part>,
     reply: Bytes,
@@ -197,10 +197,10 @@ struct World {
     owners: [[RefCell<Owner>; OWNERS + 1]; 2],
     /// For each region, the owner that is being replaced.
     leaving: [Cell<Option<usize>>; 2],
-    /// Sent, and not yet made tasks.
+    /// Forwarded writes that have been sent but not yet spawned as tasks.
     attempts: RefCell<Vec<Attempt>>,
     steps: RefCell<Vec<Step>>,
-    /// For each part, whether the fences that have served reject it.
+    /// For each part of a step, whether the completed takeovers have rejected it.
     rejected: RefCell<BTreeMap<Part, bool>>,
     outcome: Cell<Outcome>,
 }
@@ -230,7 +230,7 @@ fn run(seed: u64, wrong: Option<Wrong>) -> Outcome {
             _ if tasks.is_empty() => continue,
             _ => tasks.swap_remove(world.below(tasks.len())),
         };
-        // A task mostly goes on at once, or hardly any would succeed.
+        // Usually resume the task immediately; otherwise few tasks would succeed.
         while task.poll_unpin(&mut context).is_pending() {
             if world.below(5) == 0 {
                 tasks.push(task);
@@ -279,7 +279,7 @@ impl World {
         self.rng.borrow_mut().below(bound as u64) as usize
     }
 
-    /// Never the same twice.
+    /// Returns a strictly increasing logical time.
     fn now(&self) -> u64 {
         self.time.set(self.time.get() + 1);
         self.time.get()
@@ -294,13 +294,13 @@ impl World {
         Some(self.owner(at)).filter(|it| !it.is_down && it.since < time)
     }
 
-    /// An owner, unless it has lost what it had in memory at `time`.
+    /// Returns an owner, unless it has lost its in-memory state since `time`.
     fn reigning_since(&self, at: Place, time: u64) -> Option<RefMut<'_, Owner>> {
         self.owner_since(at, time)
             .filter(|it| it.reign.began <= time)
     }
 
-    /// Any owner that believes that it coordinates, with its term.
+    /// Picks a random owner that considers itself the coordinator, and returns it with its term.
     fn coordinator(&self, region: usize) -> Option<(Place, Term)> {
         let serving = owners_of(region).filter_map(|at| Some((at, self.owner(at).serving_term()?)));
         self.rng
@@ -313,7 +313,8 @@ impl World {
         (region, (me + 1 + self.below(OWNERS - 1)) % OWNERS)
     }
 
-    /// Sends a request to a peer, which makes a majority of the owners with `me`, and to the pending owner if that is needed.
+    /// Sends a request to one peer, which forms a majority with `me`. Also sends it to the pending owner if that replaces either
+    /// of the two.
     fn on_majority(&self, me: Place, request: impl Fn(&mut Owner) -> Option<()>) -> Option<Place> {
         let peer = self.peer_of(me);
         request(&mut *self.owner_since(peer, self.now())?)?;
@@ -345,7 +346,7 @@ impl World {
     }
 }
 
-/// Rule 17 (intents).
+/// Models the commit protocol: see rule 17 (intents).
 impl World {
     async fn write(&self, Attempt { reply, to, term }: Attempt) -> Option<()> {
         require(self.unlocked(to)? == term || self.is(AttemptUnderAnyTerm))?;
@@ -426,7 +427,7 @@ impl World {
         require(self.on_majority(me, store).is_some() || self.is(ChosenByMinority))
     }
 
-    /// Whether a part is chosen, if a coordinator can say.
+    /// Returns whether a part of a step is chosen or rejected, or `None` if the coordinator does not know.
     fn judge(&self, part: &Part) -> Option<bool> {
         let (at, term) = self.coordinator(region_of(part))?;
         let reign = &self.owner(at).reign;
@@ -468,7 +469,7 @@ impl World {
     }
 }
 
-/// Rule 18 (fences).
+/// Models coordinator takeover: see rule 18 (fences).
 impl World {
     async fn take_over(&self, me: Place) -> Option<()> {
         let (began, node) = (self.now(), NodeId(me.1 as u64 + 1));
@@ -550,7 +551,7 @@ impl World {
         (Fence { term, kept }, intents)
     }
 
-    /// An empty node takes the place of an owner, which has lost its disk or else serves until the end.
+    /// Replaces an owner with an empty node. The old owner either has lost its disk or serves until the copy completes.
     async fn replace(&self, old: Place) -> Option<()> {
         let (leaving, new) = (&self.leaving[old.0], (old.0, PENDING));
         require(leaving.get().is_none())?;
@@ -582,9 +583,9 @@ impl World {
     }
 }
 
-/// Rule 19 (attempts).
+/// Models the resending of forwarded writes: see rule 19 (attempts).
 impl World {
-    /// Sends a write, and after a lost answer sends it again if it is certain not to be done.
+    /// Forwards a write. If the reply is lost, resends the write only when it has certainly not committed.
     async fn forward(&self, region: usize) -> Option<()> {
         let reply = Bytes::from(self.now().to_string());
         loop {
@@ -594,7 +595,7 @@ impl World {
                 to,
                 term,
             });
-            // Most answers arrive.
+            // Two thirds of the replies arrive, so no retry is needed.
             require(self.below(3) == 0)?;
             for _ in 0..10 {
                 delay().await;
@@ -627,7 +628,7 @@ impl World {
     }
 }
 
-/// The ghost.
+/// The oracle, which checks that all observations of a step agree on its outcome.
 impl World {
     fn observe(&self, step: &Step, committed: bool) {
         let is_done = |it: &&Step| it.reply == step.reply && it.committed.get() == Some(true);

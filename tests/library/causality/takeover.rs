@@ -1,5 +1,4 @@
-//! Rule 7 (terms) on the real replica: coordinators that take terms, and what becomes of commands that two of them ran
-//! at once.
+//! Rule 7 (terms) on the production replica: coordinator takeover, and commands that two coordinators run concurrently.
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::base::rng::Rng;
@@ -10,28 +9,27 @@ use super::seeds::{Outcome, holds, is_caught};
 use super::world::{below, other, take};
 
 const PARTITION: Partition = REGION.partition;
-/// Of three owners.
+/// The write quorum, with N = 3.
 const W: usize = 2;
 
-/// How a coordinator that takes over makes sure of what was acknowledged before.
+/// How a new coordinator learns of earlier acknowledged writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Takeover {
-    /// It claims a term of itself and another owner, then reads from that one; a deposed
-    /// coordinator evaluates again.
+    /// Correct: the coordinator gets a term from itself and another owner, then reads from that owner. If deposed, it reruns the
+    /// command.
     Terms,
-    /// Like `Terms`, but a deposed coordinator that finds its version alone lets it stand: also
-    /// right.
+    /// Also correct: like `Terms`, but a deposed coordinator keeps its write if there is no concurrent version.
     TermsUnlessItStands,
-    /// Wrong: not at all.
+    /// Wrong: the new coordinator contacts no other owner.
     Never,
-    /// Wrong: it reads from another owner until it has synced with both, and never again.
+    /// Wrong: the coordinator reads from another owner only until its first full sync.
     Once,
-    /// Wrong: the term is claimed of nobody but itself.
+    /// Wrong: the coordinator grants itself a term without another owner's vote.
     TermsOfItsOwn,
 }
 
 #[test]
-fn a_sequential_client_that_hops_between_coordinators_makes_no_siblings() {
+fn sequential_writes_through_different_coordinators_create_no_siblings() {
     holds("takeover, terms", 300, |seed| hop(seed, Takeover::Terms));
     holds("takeover, terms unless it stands", 300, |seed| {
         hop(seed, Takeover::TermsUnlessItStands)
@@ -39,7 +37,7 @@ fn a_sequential_client_that_hops_between_coordinators_makes_no_siblings() {
 }
 
 #[test]
-fn wrong_ways_of_taking_over_are_caught() {
+fn the_model_fails_with_incorrect_coordinator_takeovers() {
     is_caught("takeover, nothing is asked", 30, |seed| {
         hop(seed, Takeover::Never)
     });
@@ -51,7 +49,7 @@ fn wrong_ways_of_taking_over_are_caught() {
     });
 }
 
-/// A coordinator's part of the state: the term it believes in.
+/// Three replicas, each with the term that it believes it holds as coordinator.
 struct Coordinators {
     machines: Vec<Machine>,
     terms: [Term; 3],
@@ -81,7 +79,7 @@ impl Coordinators {
         }
     }
 
-    /// Whether owner `at` acknowledges what coordinator `me` tells it, as far as terms go.
+    /// Returns whether owner `at` accepts the term of coordinator `me`.
     fn acknowledges(&self, at: usize, me: usize) -> bool {
         let replica = &self.machines[at].replica;
         let deposed = replica.terms().latest(PARTITION) > self.terms[me];
@@ -89,7 +87,7 @@ impl Coordinators {
         !deposed
     }
 
-    /// Claims a term of another owner, then reads the key there.
+    /// Obtains a new term from another owner, then reads the key from that owner.
     fn take_over(&mut self, rng: &mut Rng, me: usize, key: u8, alone: bool) -> Result<(), Fault> {
         let at = other(rng, me, 3);
         let known = self.machines[me]
@@ -116,7 +114,7 @@ impl Coordinators {
 }
 
 impl Coordinators {
-    /// What a coordinator of SET NX does before it evaluates.
+    /// Reads the key from another owner before SET NX runs, first claiming a term if terms are enabled.
     fn ask(&mut self, rng: &mut Rng, me: usize, rule: Conditions) -> Result<(), Fault> {
         if rule.terms {
             return self.take_over(rng, me, 0, false);
@@ -189,15 +187,14 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
     }
 }
 
-/// What coordinators do about a SET NX that others may have run as well.
+/// The safeguards against concurrent SET NX commands on different coordinators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Conditions {
-    /// Deposed coordinators do not answer.
+    /// Whether terms stop a deposed coordinator from acknowledging a write.
     terms: bool,
-    /// Owners whose row shows something that the command had not seen count for no quorum.
+    /// Whether an owner that holds a version unseen by the command is excluded from the quorum.
     conflicts: bool,
-    /// Wrong when set: a version that another command has replaced is taken to have been set, and
-    /// the only one.
+    /// Deliberate bug: SET NX reports success if another command has already replaced its value.
     replaced_is_won: bool,
 }
 
@@ -208,9 +205,9 @@ const RIGHT: Conditions = Conditions {
 };
 
 #[test]
-fn of_several_set_nx_at_once_at_most_one_is_answered_ok() {
+fn at_most_one_concurrent_set_nx_succeeds() {
     holds("set nx", 600, |seed| set_nx(seed, RIGHT));
-    // Either of the two is enough while what was acknowledged is read before it is evaluated again.
+    // Terms or conflict detection alone suffice, provided that a retry first reads the acknowledged writes.
     holds("set nx, conflicts alone", 600, |seed| {
         set_nx(
             seed,
@@ -232,7 +229,7 @@ fn of_several_set_nx_at_once_at_most_one_is_answered_ok() {
 }
 
 #[test]
-fn wrong_ways_of_answering_set_nx_are_caught() {
+fn the_model_fails_if_set_nx_lacks_its_concurrency_safeguards() {
     let neither = Conditions {
         terms: false,
         conflicts: false,
@@ -248,14 +245,14 @@ fn wrong_ways_of_answering_set_nx_are_caught() {
     is_caught("set nx, replaced is won", 1_000, |seed| set_nx(seed, won));
 }
 
-/// A SET NX on its way.
+/// A SET NX in progress.
 #[derive(Default)]
 struct Try {
     told: Option<Told>,
     to_tell: Vec<usize>,
     acks: usize,
     rounds: usize,
-    /// Whether it was set, once that is answered.
+    /// Whether SET NX succeeded. `None` until the client has its reply.
     answer: Option<bool>,
 }
 
@@ -333,7 +330,7 @@ fn step(
 }
 
 impl Try {
-    /// A version that was written is told to the others; what wrote none is answered.
+    /// Queues the write for the other replicas, or records failure if SET NX wrote nothing.
     fn tell(&mut self, me: usize, (set, told): (bool, Option<Told>)) {
         if !set {
             self.answer = Some(false);

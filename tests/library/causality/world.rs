@@ -1,5 +1,4 @@
-//! A replica of one region as the rules want it, built on the real causality types; and a ghost that knows which
-//! versions ought to be there.
+//! A model replica of one region, built on the production causality types, and an oracle that tracks which versions must be live.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -10,49 +9,49 @@ use redynamo::causality::{Cell, Clock, Dot, Known, Payload, RowChange, Stamp, Va
 
 use super::seeds::Outcome;
 
-/// Dots that one write of the lease allows.
+/// The number of dots reserved on disk at a time.
 const LEASE: u64 = 10;
 
 /// A row: its key, and which element of the key.
 pub type Row = (u8, u8);
 
-/// What one command changed, as it travels.
+/// The changes of one command, as sent to other replicas.
 #[derive(Debug, Clone, Default)]
 pub struct Delta {
     pub row: Row,
-    /// Context of a clear of the row's whole key; it goes before the change.
+    /// A range tombstone for the row's whole key, applied before `change`.
     pub clear: Option<Clock>,
     pub change: RowChange,
 }
 
 impl Delta {
-    /// The dots it gives.
+    /// Returns the dots of the new versions.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.change.new.iter().map(|version| version.dot)
     }
 }
 
-/// What becomes of the context of a clear at the replicas that receive it.
+/// How a replica retains the range tombstones that it receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Keeping {
-    /// Applied and forgotten: wrong.
+    /// Wrong: the range tombstone is applied and then discarded.
     Forget,
-    /// Kept until the own clock covers it, but syncs do not carry it: wrong.
+    /// Wrong: the range tombstone is kept until the local clock covers it, but syncs do not transfer it.
     Keep,
-    /// Kept, and carried by syncs: rule 2 (range tombstones).
+    /// Correct: the tombstone is kept, and syncs transfer it. See rule 2 (range tombstones).
     #[default]
     KeepAndSync,
 }
 
-/// When the rows that a clear hides are removed.
+/// When the rows hidden by a range tombstone are purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Sweeping {
-    /// With the clear.
+    /// Rows are purged when the range tombstone is applied.
     #[default]
     AtOnce,
-    /// Later; the clear is kept as long as it hides something.
+    /// Rows are purged later, and the range tombstone is kept until then.
     Later,
-    /// Later, but the clear goes as soon as the clock covers it, hidden rows or not: wrong.
+    /// Wrong: the range tombstone is dropped once the clock covers it, even if it still hides rows.
     LaterAndCareless,
 }
 
@@ -60,21 +59,21 @@ pub enum Sweeping {
 #[derive(Debug, Clone)]
 pub struct Replica {
     pub actor: ActorId,
-    /// The last dot given.
+    /// The counter of the last dot issued.
     pub counter: u64,
-    /// The last dot that the disk allows.
+    /// The highest dot counter reserved on disk.
     pub leased: u64,
     pub rows: BTreeMap<Row, Cell>,
     pub clock: Clock,
-    /// Contexts of clears that still hide something, per key.
+    /// The active range tombstone of each key.
     pub clears: BTreeMap<u8, Clock>,
-    /// Changes whenever rows were lost or let go.
+    /// Incremented whenever the replica loses or drops its rows.
     pub incarnation: u64,
     pub keeping: Keeping,
     pub sweeping: Sweeping,
 }
 
-/// What a peer sees of a replica at one time.
+/// A point-in-time copy of a replica's state.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub rows: BTreeMap<Row, Cell>,
@@ -106,7 +105,7 @@ impl Replica {
         }
     }
 
-    /// Several replicas, actors from 0 on.
+    /// Creates `count` replicas with actor ids starting at 0.
     pub fn some(count: u64) -> Vec<Replica> {
         (0..count).map(Replica::new).collect()
     }
@@ -118,7 +117,7 @@ impl Replica {
         }
     }
 
-    /// The row as a client may see it: without what a clear hides.
+    /// Returns the row without the versions that a range tombstone hides.
     pub fn visible(&self, row: Row) -> Cell {
         let known = self.known(row.0);
         self.rows
@@ -135,7 +134,7 @@ impl Replica {
         self.visible(row).dots().collect()
     }
 
-    /// Everything visible.
+    /// Returns all visible rows.
     pub fn view(&self) -> BTreeMap<Row, Cell> {
         self.rows
             .keys()
@@ -144,9 +143,9 @@ impl Replica {
             .collect()
     }
 
-    // --- what happens here; each returns what the others must hear
+    // Local writes. Each returns the delta for the other replicas.
 
-    /// A plain write: supersedes all that is visible.
+    /// Writes a value that supersedes all visible versions.
     pub fn write(&mut self, row: Row) -> Delta {
         let observed = self.dots(row);
         self.write_over(row, observed)
@@ -157,7 +156,7 @@ impl Replica {
         self.commit(row, Payload::Value(Value::plain("v".into())), observed)
     }
 
-    /// Gives the next dot to a payload.
+    /// Writes `payload` as a new version with the next dot.
     pub fn commit(&mut self, row: Row, payload: Payload, superseded: Vec<Dot>) -> Delta {
         let dot = self.next_dot();
         self.commit_at(row, Stamp::at(dot.counter), payload, superseded, dot, None)
@@ -191,7 +190,7 @@ impl Replica {
         })
     }
 
-    /// Removes what is visible of a row; nothing if nothing is.
+    /// Deletes a row's visible versions. Returns `None` if it has none.
     pub fn remove(&mut self, row: Row) -> Option<Delta> {
         let superseded = self.dots(row);
         (!superseded.is_empty()).then(|| self.remove_dots(row, superseded))
@@ -222,7 +221,7 @@ impl Replica {
         delta
     }
 
-    /// The next dot, never one that the lease on disk does not cover.
+    /// Issues the next dot, first reserving more on disk if necessary.
     pub fn next_dot(&mut self) -> Dot {
         if self.counter >= self.leased {
             self.leased = self.counter + LEASE;
@@ -231,7 +230,7 @@ impl Replica {
         Dot::new(self.actor, self.counter)
     }
 
-    // --- what arrives
+    // Changes received from other replicas.
 
     pub fn apply(&mut self, delta: &Delta) {
         let key = delta.row.0;
@@ -251,7 +250,8 @@ impl Replica {
         });
     }
 
-    /// Reads a row with a peer's help: asks with the visible dots, applies the answer, sends back what the peer lacks.
+    /// Reconciles a row with a peer: sends the visible dots, applies the response, and sends back the changes that the peer
+    /// lacks.
     pub fn exchange(&mut self, row: Row, peer: &mut Replica) {
         let asked = self.dots(row);
         let answer = peer
@@ -286,7 +286,7 @@ impl Replica {
         }
     }
 
-    /// A whole sync in one go: rows, then clears, then the clock.
+    /// Runs a full sync: merges rows, then range tombstones, then the clock.
     pub fn sync_from(&mut self, peer: &Replica) {
         let peer = peer.snapshot();
         let rows: BTreeSet<Row> = self.rows.keys().chain(peer.rows.keys()).copied().collect();
@@ -300,7 +300,7 @@ impl Replica {
         self.finish_sync(&peer);
     }
 
-    /// The end of a sync of which all rows have been merged.
+    /// Merges the peer's range tombstones and clock. All rows must already be merged.
     pub fn finish_sync(&mut self, peer: &Snapshot) {
         if self.keeping == Keeping::KeepAndSync {
             peer.clears
@@ -310,8 +310,6 @@ impl Replica {
         self.clock.join(&peer.clock);
         self.forget_spent_clears();
     }
-
-    // --- clears
 
     fn hide(&mut self, key: u8, context: &Clock) {
         self.clears.entry(key).or_default().join(context);
@@ -323,7 +321,7 @@ impl Replica {
         }
     }
 
-    /// Removes the rows that a clear hides.
+    /// Purges the versions that the key's range tombstone hides.
     pub fn sweep(&mut self, key: u8) {
         let Some(clear) = self.clears.get(&key) else {
             return;
@@ -357,9 +355,7 @@ impl Replica {
         }
     }
 
-    // --- losing things
-
-    /// Back to an older state of the disk.
+    /// Restores an older snapshot of the disk.
     pub fn roll_back(&mut self, disk: &Snapshot) {
         let Snapshot {
             rows,
@@ -371,7 +367,7 @@ impl Replica {
     }
 }
 
-/// What ought to be there.
+/// The test oracle, which tracks the versions that must be live.
 #[derive(Debug, Default)]
 pub struct Ghost {
     created: BTreeMap<Dot, Row>,
@@ -379,7 +375,7 @@ pub struct Ghost {
 }
 
 impl Ghost {
-    /// Takes note of a change that was made. Fails if a dot is given twice.
+    /// Records a write. Fails if a dot is issued twice.
     pub fn note(&mut self, delta: &Delta) -> Outcome {
         if let Some(context) = &delta.clear {
             let of_key =
@@ -397,7 +393,7 @@ impl Ghost {
         }
     }
 
-    /// Whether exactly those versions live that nothing superseded.
+    /// Checks that `live` contains exactly the versions that were never superseded.
     pub fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
         let wanted: BTreeSet<Dot> = self
             .created
@@ -415,7 +411,7 @@ impl Ghost {
     }
 }
 
-/// Syncs everyone with everyone until all must be equal, and says which dots live.
+/// Syncs all pairs of replicas, checks that they are equal, and returns the live dots.
 pub fn converge(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str> {
     for _ in 0..3 {
         for me in 0..replicas.len() {
@@ -436,7 +432,7 @@ pub fn converge(replicas: &mut [Replica]) -> Result<BTreeSet<Dot>, &'static str>
     Ok(views[0].values().flat_map(Cell::dots).collect())
 }
 
-/// Sends a delta to everyone else: into the network, to arrive whenever it does.
+/// Queues a delta for later delivery to every other replica.
 pub fn broadcast(network: &mut Vec<(usize, Delta)>, from: usize, count: usize, delta: &Delta) {
     network.extend(
         (0..count)
@@ -445,22 +441,22 @@ pub fn broadcast(network: &mut Vec<(usize, Delta)>, from: usize, count: usize, d
     );
 }
 
-/// Takes one of the messages under way.
+/// Removes and returns a random message in flight.
 pub fn take<T>(rng: &mut Rng, network: &mut Vec<T>) -> Option<T> {
     (!network.is_empty()).then(|| network.swap_remove(below(rng, network.len())))
 }
 
-/// A number below `bound`, as an index.
+/// Returns a random index below `bound`.
 pub fn below(rng: &mut Rng, bound: usize) -> usize {
     rng.below(bound as u64) as usize
 }
 
-/// One of `count` replicas other than `me`.
+/// Returns a random replica index other than `me`.
 pub fn other(rng: &mut Rng, me: usize, count: usize) -> usize {
     (me + 1 + below(rng, count - 1)) % count
 }
 
-/// Two different places of a slice at once.
+/// Borrows two distinct elements of a slice mutably.
 pub fn pair<T>(items: &mut [T], a: usize, b: usize) -> (&mut T, &mut T) {
     let [a, b] = items
         .get_disjoint_mut([a, b])

@@ -1,4 +1,4 @@
-//! Every command with every kind of argument, on a replica in memory: it answers, and what it changed is as it says.
+//! Fuzzes the arguments of every command on an in-memory replica. Each command must reply, and report its changes correctly.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use redynamo::resp::{Reply, inline};
 use super::engine::{Target, outcome};
 use super::harness::TestReplica;
 
-/// After so many commands the replica is a new one, so that every input is met by little.
+/// The replica is recreated after this many commands, to keep its data small.
 const COMMANDS: u64 = 2_000;
 
-/// What costs as much memory and time as its argument says, as in Redis.
+/// Commands whose memory and time grow with a numeric argument, as in Redis.
 const COSTLY: &[&str] = &[
     "BF.RESERVE",
     "BF.INSERT",
@@ -24,11 +24,11 @@ const COSTLY: &[&str] = &[
     "HRANDFIELD",
     "ZRANDMEMBER",
 ];
-/// A number that is too much of it for a fuzzer.
+/// Numeric arguments in this range make the `COSTLY` commands too expensive to fuzz.
 const TOO_MUCH: std::ops::Range<u128> = 100_000..1 << 65;
 
 #[test]
-fn arguments_of_commands() {
+fn fuzzed_command_arguments_cause_no_panic_or_excessive_allocation() {
     let target = Target {
         name: "arguments",
         words: words(),
@@ -52,7 +52,7 @@ fn arguments_of_commands() {
             .map(|spec| spec.full_name())
             .unwrap_or_default();
         let shape = match replica.call(&args) {
-            // What a script says is its own.
+            // Scripts produce arbitrary error texts, so count them all as one outcome.
             Reply::Error(_) if called.starts_with("EVAL") => (0, String::new()),
             reply => shape(&reply),
         };
@@ -80,10 +80,10 @@ fn is_costly(args: &[Bytes]) -> bool {
             .any(|number| TOO_MUCH.contains(&number))
 }
 
-/// What kind of answer it is, without what is in it.
+/// Classifies a reply by its type and approximate size, or by its error text.
 fn shape(reply: &Reply) -> (u8, String) {
     let (kind, size) = match reply {
-        // Up to what it quotes.
+        // Cut the error message off before any quoted input.
         Reply::Error(text) => {
             let text = String::from_utf8_lossy(text);
             return (
@@ -111,7 +111,7 @@ fn shape(reply: &Reply) -> (u8, String) {
     )
 }
 
-/// Names and options of all commands, and what is hard to read as a number.
+/// Returns the fuzzing dictionary: command names, options and edge-case values.
 fn words() -> Vec<Vec<u8>> {
     let of_syntax = |syntax: &'static str| {
         syntax
@@ -134,7 +134,7 @@ fn words() -> Vec<Vec<u8>> {
     words
 }
 
-/// The lines that are compared with Redis.
+/// Returns the lines of the differential test scripts, as seed inputs.
 fn scripts() -> Vec<Vec<u8>> {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/differential/scripts");
     let mut files: Vec<PathBuf> = fs::read_dir(directory)

@@ -13,27 +13,26 @@ use tikv_jemalloc_ctl::thread;
 
 /// Executions of each fuzzer in an ordinary test run.
 const ORDINARY: u64 = 20_000;
-/// Longest input that is made up.
+/// The maximum length of a generated input, in bytes.
 const LONGEST: usize = 4_096;
 /// Most inputs that are kept while a fuzzer runs.
 const MOST: usize = 20_000;
-/// Longest one that is written to the corpus.
+/// The maximum length of an input saved to the corpus, in bytes.
 const WRITTEN: usize = 120;
-/// More than any input takes, however busy the machine is.
+/// The time limit for one input, generous enough for a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is fuzzed.
 pub struct Target {
-    /// The name of its corpus.
+    /// The name of the corpus file.
     pub name: &'static str,
-    /// Words that are put between spaces; none where inputs are no lines.
+    /// The dictionary for mutating space-separated arguments. Empty for binary inputs.
     pub words: Vec<Vec<u8>>,
-    /// What an input may allocate beside its own length times 64.
+    /// The bytes that a run may allocate beyond 64 times the input's length.
     pub may_allocate: u64,
 }
 
 impl Target {
-    /// Runs `run` on whatever grows out of `seeds` and the corpus. It answers what an input came to.
+    /// Calls `run` on mutations of `seeds` and the corpus. `run` returns a fingerprint of the outcome.
     pub fn fuzz(&self, seeds: Vec<Vec<u8>>, mut run: impl FnMut(&[u8]) -> u64) {
         let runs = number("REDYNAMO_FUZZ").unwrap_or(ORDINARY);
         let mut rng = Rng::new(number("REDYNAMO_FUZZ_SEED").unwrap_or(1));
@@ -95,7 +94,7 @@ impl Target {
             .collect()
     }
 
-    /// One of `inputs`, changed in one to four places.
+    /// Picks one of `inputs` and applies one to four mutations.
     fn made_up(&self, rng: &mut Rng, inputs: &[Vec<u8>]) -> Vec<u8> {
         let mut input = rng.pick(inputs).unwrap().clone();
         for _ in 0..=rng.below(4) {
@@ -115,7 +114,7 @@ impl Target {
 #[derive(Default)]
 struct Kept {
     inputs: Vec<Vec<u8>>,
-    /// Where its input is; nowhere of what came when there was no room.
+    /// Maps each outcome to its index in `inputs`, or to `None` if `inputs` was full.
     outcomes: HashMap<u64, Option<usize>>,
 }
 
@@ -140,7 +139,7 @@ impl Kept {
     }
 }
 
-/// Says which input it was if a test ends meanwhile.
+/// Prints the current input if the test panics.
 struct Shown<'a>(&'static str, &'a [u8]);
 
 impl Drop for Shown<'_> {

@@ -1,12 +1,11 @@
 //! Fuzzing in plain `cargo test`: nothing panics, hangs or holds memory without bounds, whatever it is given.
 //!
-//! Inputs are made from earlier ones; one that comes to something new (another error, another shape of answer) is kept
-//! and goes on being changed, as a fuzzer guided by coverage does it, with outcomes in the place of branches. What was
-//! ever found to be new is in `corpus/`, one input a line, and is tried first.
+//! The fuzzer mutates earlier inputs, and keeps those with a new outcome (a new error or shape of reply), much as a
+//! coverage-guided fuzzer keeps those that reach new branches. Saved inputs are in `corpus/`, one per line, and run first.
 //!
-//! `REDYNAMO_FUZZ=10000000 cargo test --release --test library fuzz:: -- --nocapture` runs that many of each;
-//! `REDYNAMO_FUZZ_SEED=n` begins elsewhere; with `REDYNAMO_FUZZ_KEEP=1` the corpus is written. The decoder of requests has
-//! a fuzzer of its own in `tests/library/resp`, under the same variable.
+//! `REDYNAMO_FUZZ=10000000 cargo test --release --test library fuzz:: -- --nocapture` runs that many inputs per target.
+//! `REDYNAMO_FUZZ_SEED=n` sets the seed, and `REDYNAMO_FUZZ_KEEP=1` saves the corpus. The RESP decoder has its own fuzzer in
+//! `tests/library/resp`, which also reads `REDYNAMO_FUZZ`.
 
 mod arguments;
 mod engine;

@@ -13,7 +13,7 @@ use redynamo::peer::{CommandRequest, IdempotencyId, Request, Response};
 
 use super::engine::{Target, outcome};
 
-/// Whatever a message says of lengths, no more is allocated than this and a multiple of what it has.
+/// Decoding may allocate this many bytes plus a multiple of the message's actual size, regardless of declared lengths.
 const MAY_ALLOCATE: u64 = 64 * 1024;
 
 fn target(name: &'static str) -> Target {
@@ -24,9 +24,9 @@ fn target(name: &'static str) -> Target {
     }
 }
 
-/// Every number that a message may begin with, before zeros and before ones.
+/// Returns seed inputs: every message tag, padded with zeros and with ones.
 fn beginnings() -> Vec<Vec<u8>> {
-    // The requests and responses of steps have a second number.
+    // Messages of the commit protocol have a second tag byte.
     let of_steps = (1..=10).flat_map(|second| [vec![61, second], vec![36, second]]);
     (0..64u8)
         .map(|number| vec![number])
@@ -35,7 +35,7 @@ fn beginnings() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// What is read is written as something that is read as the same.
+/// Decodes `input` and, if it is valid, checks that the message round-trips. Returns a fingerprint of the outcome.
 fn read<T>(
     input: &[u8],
     read: impl Fn(Bytes) -> Decoded<T>,
@@ -60,7 +60,7 @@ fn read<T>(
 }
 
 #[test]
-fn requests_of_peers() {
+fn fuzzed_peer_requests_round_trip_or_are_rejected() {
     let mut execute = BytesMut::new();
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
     let idempotency_id = Some(IdempotencyId {
@@ -86,25 +86,24 @@ fn requests_of_peers() {
 }
 
 #[test]
-fn responses_of_peers() {
+fn fuzzed_peer_responses_round_trip_or_are_rejected() {
     target("responses").fuzz(beginnings(), |input| {
         read(input, Response::read, Response::put)
     });
 }
 
 #[test]
-fn steps_of_a_handshake() {
+fn fuzzed_handshake_messages_round_trip_or_are_rejected() {
     target("handshake").fuzz(beginnings(), |input| {
         read(input, HandshakeStep::read, HandshakeStep::put)
     });
 }
 
-/// Frames whose checksum holds, and others, come out whole or not at all.
 #[test]
-fn frames_of_peers() {
+fn fuzzed_peer_frames_cause_no_panic_or_excessive_allocation() {
     let mut frame = BytesMut::new();
     put_frame(&mut frame, 7, |out| out.put_slice(b"body"));
-    // Room for a body that is announced is made in steps of a mebibyte.
+    // The decoder reserves space for a frame's body one MiB at a time.
     let target = Target {
         may_allocate: 2 << 20,
         ..target("frames")
@@ -122,9 +121,9 @@ fn frames_of_peers() {
     });
 }
 
-/// Contexts with a right tag, so that what it covers is read.
+/// Fuzzes the body of a causal context directly, since the MAC check would reject random input.
 #[test]
-fn contexts_of_clients() {
+fn fuzzed_client_contexts_round_trip_or_are_rejected() {
     let sealer = Sealer {
         cluster: ClusterId(1),
         key: ContextKey::derive(b"fuzz"),
@@ -153,7 +152,7 @@ fn contexts_of_clients() {
                 ))
             }
             Err(error) => {
-                // As text it is neither ours nor a reason to stop.
+                // As a client's token, the same input must be rejected without a panic.
                 assert!(Context::open(input, &sealer, Db(0), b"k").is_err());
                 outcome((input.len().checked_ilog2(), error.to_string()))
             }

@@ -10,7 +10,7 @@ use crate::fuzz::harness::TestReplica;
 const DOCUMENT: &str =
     r#"{"a":[1,-2.5e-7,{"b":"x\"1\\"}],"b":{"a":null,"c-d":true},"é":18446744073709551615}"#;
 
-/// Each version of RedisJSON's encoding, with fields that are written here by its rules, and their text.
+/// A sample of each version of RedisJSON's RDB encoding, as (version, encoded fields, JSON text).
 const ENCODINGS: [(u8, &[u8], &str); 5] = [
     (0, b"\x02\x20\x02\x01\x02\x40\x80\x05\x01a\x02\x40\x40\x02\x03\x02\x01\x02\x08\x01\x07\x02\x10\x05\x011", r#"{"a":[null,7,true]}"#),
     (2, b"\x05\x03[1]\x02\x00", "[1]"),
@@ -67,7 +67,7 @@ fn mutations(samples: &[impl AsRef<[u8]>]) -> impl Iterator<Item = Vec<u8>> {
 }
 
 #[test]
-fn all_encodings_of_documents_are_read() {
+fn restore_reads_every_redisjson_encoding() {
     let mut replica = TestReplica::new(1);
     for (version, fields, text) in ENCODINGS {
         assert_eq!(
@@ -85,7 +85,7 @@ fn all_encodings_of_documents_are_read() {
 }
 
 #[test]
-fn floats_keep_every_bit() {
+fn json_floats_round_trip_exactly() {
     let (mut replica, mut rng) = (TestReplica::new(1), Rng::new(1));
     for number in (0..300)
         .map(|_| f64::from_bits(rng.next_u64()))
@@ -100,7 +100,7 @@ fn floats_keep_every_bit() {
 }
 
 #[test]
-fn what_is_wrong_or_beyond_a_limit_is_refused_and_changes_nothing() {
+fn invalid_or_oversized_input_is_rejected_and_changes_nothing() {
     let mut replica = TestReplica::new(1);
     let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
     assert_eq!(
@@ -206,7 +206,7 @@ fn a_fuzzed_path_is_refused_or_selects_values_of_the_document() {
 }
 
 #[test]
-fn a_fuzzed_text_is_stored_exactly_if_it_is_json() {
+fn fuzzed_text_is_stored_if_and_only_if_it_is_valid_json() {
     for text in mutations(&[DOCUMENT, r#"[0.5,"\ud83d\ude00\n",{},{"":1,"":2}]"#]) {
         let mut replica = TestReplica::new(1);
         call(&mut replica, &[b"JSON.SET", b"k", b"$", &text]);
@@ -235,7 +235,7 @@ fn with_short_floats(value: serde_json::Value) -> serde_json::Value {
 }
 
 #[test]
-fn a_fuzzed_payload_or_header_is_refused_or_gives_a_key_that_works() {
+fn a_fuzzed_dump_or_bloom_header_is_rejected_or_yields_a_usable_key() {
     let mut source = TestReplica::new(1);
     run(&mut source, "BF.INSERT k CAPACITY 1 ITEMS a b");
     let filter = dump(&mut source).unwrap();

@@ -1,11 +1,11 @@
-//! The rows of `docs/concurrent.md`, and the merge laws over random histories.
+//! Checks the JSON and Bloom filter cases of `docs/concurrent.md`, and convergence over random histories.
 
 use redynamo::base::rng::Rng;
 
 use super::{dump, restore, run};
 use crate::fuzz::harness::{News, TestReplica};
 
-/// Both sides after they have met again. The second has the later stamps.
+/// Runs `one` and `other` on two disconnected replicas, and returns both after merging. The second has the later timestamps.
 fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
     let [mut first, mut second] = [1, 2].map(TestReplica::new);
     run(&mut first, before);
@@ -19,7 +19,7 @@ fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
 }
 
 #[test]
-fn two_sides_of_a_document_merge_as_the_manual_says() {
+fn concurrent_json_writes_merge_as_documented() {
     for case in [
         r#"{"a":1,"b":1} | SET k $.a 2 | SET k $.b 3 | {"a":2,"b":3}"#,
         r#"{"a":1,"b":1} | MERGE k $ {"a":2} | MERGE k $ {"b":null} | {"a":2}"#,
@@ -45,7 +45,7 @@ fn two_sides_of_a_document_merge_as_the_manual_says() {
 }
 
 #[test]
-fn two_sides_of_a_filter_merge_as_the_manual_says() {
+fn concurrent_bloom_filter_writes_merge_as_documented() {
     for (before, one, other, found, count) in [
         ("BF.ADD k a", "BF.ADD k b", "BF.ADD k c", "1 1 1", "3"),
         ("PING", "BF.ADD k a", "BF.ADD k a", "1 0 0", "2"),
@@ -89,8 +89,8 @@ fn two_sides_of_a_filter_merge_as_the_manual_says() {
     }
 }
 
-/// Three replicas run commands, and now and then one catches up. All must end alike, and so must a fourth that receives
-/// every change twice in a random order. Returns that one, and a copy of it by `DUMP`.
+/// Runs commands on three replicas that occasionally catch up. All must converge, as must a fourth that receives every change
+/// twice in random order. Returns the fourth and a copy made with `DUMP`.
 fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [TestReplica; 2] {
     let (mut rng, mut log) = (Rng::new(seed), Vec::<News>::new());
     let mut replicas = [1, 2, 3].map(|actor| (TestReplica::new(actor), 0));
@@ -119,7 +119,7 @@ fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [
 }
 
 #[test]
-fn documents_converge_in_any_order_and_hidden_rows_stay_hidden() {
+fn json_documents_converge_in_any_order_and_overwritten_values_stay_hidden() {
     const VALUES: [&str; 5] = [
         "1",
         "[]",
@@ -174,7 +174,7 @@ fn documents_converge_in_any_order_and_hidden_rows_stay_hidden() {
 }
 
 #[test]
-fn filters_converge_in_any_order_without_false_negatives() {
+fn bloom_filters_converge_in_any_order_without_false_negatives() {
     for seed in 0..40 {
         let mut items = String::new();
         let ends = converge(seed, |rng, replica| {

@@ -1,5 +1,5 @@
-//! Every chunking of a stream comes to what a slow decoder makes of the whole. `REDYNAMO_FUZZ=1000000` runs that many
-//! streams, `REDYNAMO_FUZZ_SEED=n` the one that failed.
+//! However the input is chunked, the RESP decoder agrees with a simple reference decoder. `REDYNAMO_FUZZ=1000000` sets the number
+//! of inputs, and `REDYNAMO_FUZZ_SEED=n` replays one.
 
 use super::{Outcome, decode, hostile, reference};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ fn number_from(variable: &str) -> Option<u64> {
 }
 
 #[test]
-fn hostile_streams_in_any_chunking_come_to_what_the_slow_decoder_says() {
+fn malformed_input_in_any_chunking_matches_the_reference_decoder() {
     let seeds = match number_from("REDYNAMO_FUZZ_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number_from("REDYNAMO_FUZZ").unwrap_or(DEFAULT_RUNS),
@@ -87,7 +87,7 @@ fn cut<'a>(rng: &mut Rng, mut wire: &'a [u8]) -> Vec<&'a [u8]> {
 }
 
 #[test]
-fn a_stream_split_at_any_place_comes_to_the_same() {
+fn input_split_at_any_offset_decodes_identically() {
     for seed in 0..300 {
         let wire = hostile::stream(&mut Rng::new(seed));
         let expected = reference::decode(Limits::default(), &wire);
@@ -103,7 +103,7 @@ fn a_stream_split_at_any_place_comes_to_the_same() {
 }
 
 #[test]
-fn another_decoder_reads_the_same_requests() {
+fn the_decoder_agrees_with_the_redis_protocol_crate() {
     let mut both = 0;
     for seed in 0..5_000 {
         let mut rng = Rng::new(seed);
@@ -124,7 +124,7 @@ fn another_decoder_reads_the_same_requests() {
     }
 }
 
-/// The first request if it is an array of bulks, and not an empty one, which is no request.
+/// Decodes the first request with the redis-protocol crate. Returns `None` unless it is a non-empty array of bulk strings.
 fn by_redis_protocol(wire: Bytes) -> Option<Vec<Bytes>> {
     let Some((BytesFrame::Array(frames), _)) =
         redis_protocol::resp2::decode::decode_bytes(&wire).ok()?
@@ -146,7 +146,7 @@ fn by_redis_protocol(wire: Bytes) -> Option<Vec<Bytes>> {
 }
 
 #[test]
-fn arrays_nested_without_end_are_refused_at_once() {
+fn deeply_nested_request_arrays_are_rejected_immediately() {
     let wire = b"*1\r\n".repeat(100_000);
     let (requests, error) = decode(Limits::default(), wire.chunks(1_000));
     assert_eq!(requests.len(), 0);

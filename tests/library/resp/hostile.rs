@@ -1,8 +1,8 @@
-//! Bytes as no client library sends them: nearly right, wrong, and wild.
+//! Generates malformed RESP input, from nearly valid to random.
 
 use redynamo::base::rng::Rng;
 
-/// A stream of one to six parts, each from an honest request to noise, with some bytes changed.
+/// Generates one to six segments, from valid requests to noise, and sometimes corrupts or truncates them.
 pub fn stream(rng: &mut Rng) -> Vec<u8> {
     let mut wire = Vec::new();
     for _ in 0..=rng.below(6) {
@@ -17,7 +17,7 @@ pub fn stream(rng: &mut Rng) -> Vec<u8> {
     wire
 }
 
-/// A request that every decoder takes.
+/// Generates a valid request.
 pub fn honest(rng: &mut Rng) -> Vec<u8> {
     let count = if rng.chance(0.1) {
         rng.below(40)
@@ -49,7 +49,7 @@ fn part(rng: &mut Rng, wire: &mut Vec<u8>) {
     }
 }
 
-/// A header with a number that should not be there, at times in the middle of a request.
+/// Appends a RESP header with an invalid or borderline length, sometimes inside a request.
 fn header(rng: &mut Rng, wire: &mut Vec<u8>) {
     const NUMBERS: [&str; 19] = [
         "0",
@@ -101,7 +101,7 @@ fn inline(rng: &mut Rng, wire: &mut Vec<u8>) {
     wire.extend_from_slice(rng.pick(&["\r\n", "\n", "\r", ""]).unwrap().as_bytes());
 }
 
-/// A line about as long as the short limit of the tests.
+/// Appends a line whose length is near the reduced inline limit of these tests.
 fn long(rng: &mut Rng, wire: &mut Vec<u8>) {
     wire.extend_from_slice(
         rng.pick(&["", "*", "*1\r\n$", "*1\r\n"])

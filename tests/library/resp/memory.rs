@@ -1,14 +1,14 @@
-//! What a client can make the decoder hold is in proportion to what it has sent, whatever it announces.
+//! The decoder's memory is proportional to the bytes received, regardless of the lengths that a client declares.
 
 use bytes::BytesMut;
 use redynamo::base::rng::Rng;
 use redynamo::resp::{Decoder, Limits};
 use tikv_jemalloc_ctl::thread;
 
-/// An empty argument is six bytes on the wire, a handle of 32 in memory, in a vector that has grown by doubling.
+/// The memory allowed per received byte. An empty argument takes 6 bytes on the wire and 32 in a vector that grows by doubling.
 const PER_BYTE: u64 = 16;
 
-/// The first read's room, and the most that one line of 64 KiB can become: inline words of one letter.
+/// The fixed memory allowance: the initial read buffer, plus a 64 KiB inline command of one-letter arguments.
 const CONSTANT: u64 = 3 * 1024 * 1024;
 
 /// Bytes that this thread has allocated and not freed.
@@ -17,7 +17,7 @@ fn live() -> u64 {
     allocated.wrapping_sub(thread::deallocatedp::read().unwrap().get())
 }
 
-/// Feeds `wire` in `pieces` of a size, holding that memory stays in proportion at every step.
+/// Decodes `wire` in chunks of `piece` bytes, and asserts the memory bound after each call.
 fn assert_bounded(name: &str, limits: Limits, wire: &[u8], piece: usize) {
     let before = live();
     let mut decoder = Decoder::new(limits);
@@ -43,7 +43,7 @@ fn assert_bounded(name: &str, limits: Limits, wire: &[u8], piece: usize) {
 }
 
 #[test]
-fn announcements_cost_nothing_before_they_are_kept() {
+fn declared_lengths_allocate_no_memory_before_the_data_arrives() {
     let usual = Limits::default();
     for (name, wire) in [
         ("count", b"*1048576\r\n".to_vec()),
@@ -81,7 +81,7 @@ fn announcements_cost_nothing_before_they_are_kept() {
 }
 
 #[test]
-fn noise_holds_no_more_than_it_is_long() {
+fn decoder_memory_for_random_input_is_proportional_to_its_length() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let wire: Vec<u8> = (0..40)
@@ -96,7 +96,7 @@ fn noise_holds_no_more_than_it_is_long() {
     }
 }
 
-/// A request in many pieces costs no more than its length: bytes allocated over its whole course, copies included.
+/// Total allocation, including copies, must be linear in the request's length.
 #[test]
 fn a_long_request_in_small_reads_is_not_decoded_again_and_again() {
     let wire = [

@@ -1,4 +1,4 @@
-//! The client protocol from outside: hostile bytes in every chunking, memory, and a real Redis beside us.
+//! Tests of the RESP decoder: malformed input in any chunking, memory bounds, and comparison with Redis.
 
 mod fuzz;
 mod hostile;
@@ -9,7 +9,7 @@ mod reference;
 use bytes::{Bytes, BytesMut};
 use redynamo::resp::{Decoder, Limits, ProtocolError};
 
-/// What a client's bytes come to: requests, then perhaps an error, after which nothing counts.
+/// The decoded requests, and the protocol error that ended decoding, if any.
 type Outcome = (Vec<Vec<Bytes>>, Option<ProtocolError>);
 
 /// Feeds `pieces` to a decoder as a connection does.

@@ -34,8 +34,8 @@ fn malformed_requests_before_auth_get_the_answers_of_redis() {
     compare_streams(&redis, false);
 }
 
-/// Every request here is answered by one line, since no command has such a name or nobody has authenticated; so lines
-/// are counted, and the last one compared where it is about the protocol.
+/// Compares the number of reply lines and any final protocol error with Redis. Each request gets a one-line error, since its
+/// command is unknown or the client is not authenticated.
 fn compare_streams(redis: &Redis, authenticated: bool) {
     for (name, wire) in streams() {
         let (requests, error) = decode(limits(authenticated), [&wire[..]]);
@@ -82,7 +82,7 @@ fn streams() -> Vec<(String, Vec<u8>)> {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn integers_are_those_of_redis() {
+fn integer_parsing_matches_redis() {
     let edges = "0|-0|+1|01| 1|1 |-|--1|1.0|1e3|0x1|9223372036854775807|9223372036854775808|-9223372036854775808";
     compare_commands(
         edges
@@ -111,7 +111,7 @@ fn floats_are_read_as_redis_reads_them() {
         .split('|')
         .map(str::to_owned)
         .chain(texts("0123456789-+.eExpinfa", 600));
-    // These two are options of ZADD.
+    // Skip "nx" and "xx", which ZADD would parse as options.
     compare_commands(
         texts
             .filter(|text| !["nx", "xx"].contains(&text.as_str()))
@@ -132,7 +132,7 @@ fn floats_are_read_as_redis_reads_them() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn sums_of_floats_are_those_of_redis() {
+fn incrbyfloat_arithmetic_matches_redis() {
     let mut rng = Rng::new(7);
     let mut number = move || {
         let (size, places) = (rng.below(15) as u32 + 1, rng.below(12) as i32);
@@ -186,7 +186,7 @@ fn patterns_match_as_in_redis() {
     );
 }
 
-/// Words of up to 12 of `letters`.
+/// Generates `count` random strings of up to 12 characters from `letters`.
 fn texts(letters: &'static str, count: usize) -> impl Iterator<Item = String> {
     let mut rng = Rng::new(letters.len() as u64);
     let letters: Vec<char> = letters.chars().collect();
@@ -197,7 +197,7 @@ fn texts(letters: &'static str, count: usize) -> impl Iterator<Item = String> {
     })
 }
 
-/// A command and what it is to be answered.
+/// A command and its expected reply.
 type Exchange = (Vec<String>, Reply);
 
 /// Sends each group of commands to Redis and compares its answers with ours, as bytes.
@@ -220,7 +220,7 @@ fn compare_commands(groups: impl Iterator<Item = Vec<Exchange>>) {
     }
 }
 
-/// A redis-server of our own on a socket of its own; ended with the test.
+/// A redis-server on a private Unix socket, killed on drop.
 struct Redis {
     server: Child,
     socket: PathBuf,
@@ -266,10 +266,10 @@ impl Redis {
         panic!("redis-server does not listen on {}", self.socket.display());
     }
 
-    /// Everything it answers to `wire` on a connection of its own, until it closes.
+    /// Sends `wire` on a new connection, and reads until Redis closes it.
     fn ask(&self, wire: &[u8]) -> Vec<u8> {
         let mut stream = UnixStream::connect(&self.socket).unwrap();
-        // It may close before it has read all, or before we say that this is all: what it answered is there even so.
+        // Ignore write errors: Redis may close the connection early, and its replies remain readable.
         let _ = stream
             .write_all(wire)
             .and_then(|()| stream.shutdown(Shutdown::Write));

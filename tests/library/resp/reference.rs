@@ -1,10 +1,10 @@
-//! An obviously right decoder: looks at all bytes from the start, copies everything, knows nothing of pieces.
+//! A simple reference decoder for RESP, which takes the whole input at once and copies everything.
 
 use super::Outcome;
 use bytes::Bytes;
 use redynamo::resp::{Limits, ProtocolError};
 
-/// What `wire` comes to.
+/// Decodes all requests in `wire`, up to the first error.
 pub fn decode(limits: Limits, mut wire: &[u8]) -> Outcome {
     let mut requests = Vec::new();
     loop {
@@ -60,7 +60,7 @@ fn bulk(limits: Limits, wire: &mut &[u8]) -> Result<Bytes, Stop> {
     Ok(bytes)
 }
 
-/// The front of `wire` up to `mark`; takes it off with `end` bytes of line end.
+/// Consumes and returns the bytes before `mark`, and skips a line terminator of `end` bytes.
 fn line<'a>(
     limits: Limits,
     wire: &mut &'a [u8],

@@ -1,4 +1,4 @@
-//! Scenarios for bugs that let an owner count although it has lost a write: see rule 6 (amnesia).
+//! Scenarios for bugs that let an owner count in quorums after it has lost a write: see rule 6 (amnesia).
 
 use std::time::Duration;
 

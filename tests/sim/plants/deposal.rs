@@ -1,8 +1,8 @@
 //! Scenarios for bugs that show when a coordinator was deposed and does not know it: see rule 7 (terms) and
 //! rule 14 (read leases).
 //!
-//! Of three owners the first is deposed, the second succeeds it, and the third is in the quorums of both. Terms and conflicts
-//! guard against the same races, so each history is one that only the broken guard can stop.
+//! Of three owners the first is deposed, the second succeeds it, and the third is in the quorums of both. Terms and conflict
+//! detection prevent many of the same races, so each scenario uses a race that only the disabled safeguard prevents.
 
 use std::time::Duration;
 
@@ -27,10 +27,10 @@ const REGION: Region = Region {
     partition: Partition(0),
 };
 
-/// Longer than a message takes, with the commit that it waits for.
+/// Long enough to deliver a message and commit its write.
 const MOMENT: Duration = Duration::from_millis(150);
 
-/// Timeouts so long that the first owner suspects nothing while a history plays.
+/// Returns a configuration with timeouts so long that the first owner detects no failure during a scenario.
 fn slow_to_suspect() -> SimConfig {
     let mut config = without_syncs(3);
     config.options.peer_timeout = Duration::from_secs(3);
@@ -47,10 +47,10 @@ async fn with_old_value(trial: Trial, config: SimConfig) -> Cluster {
     cluster
 }
 
-/// Stalls the first owner's links, and has the second take over at once.
+/// Stalls the first owner's links, and makes the second take over immediately.
 async fn depose(cluster: &Cluster) {
     stall(cluster, [SECOND, THIRD]);
-    // An answer that is still on its way would be a sign of life.
+    // Wait for responses in flight, which would mark the first owner as live again.
     sleep(Duration::from_millis(10)).await;
     let first = cluster.node(FIRST).me;
     for place in [SECOND, THIRD] {
@@ -66,7 +66,7 @@ async fn depose(cluster: &Cluster) {
     panic!("the second owner does not take over");
 }
 
-/// Has the first owner begin a command, and only then lets it reach the third.
+/// Starts a command on the deposed coordinator, then restores its link to the third owner.
 async fn ask_deposed(cluster: &Cluster, words: &str) -> Reply {
     let heal = async {
         sleep(Duration::from_millis(1)).await;
@@ -127,13 +127,13 @@ pub fn the_granter_of_a_term_restarts(trial: Trial) -> Verdict {
     })
 }
 
-/// The deposed coordinator's write reaches the third owner after the successor has pulled from it, and under an older term, so
-/// nothing deposes the successor. Fields, unlike strings, are not removed as deposed afterwards.
+/// The deposed coordinator's write reaches the third owner after the successor has synced from it. Its term is older, so terms do
+/// not alert the successor. Uses a hash field, since a deposed coordinator's string would be discarded later.
 pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = with_old_value(trial, slow_to_suspect()).await;
         depose(&cluster).await;
-        // Of two values reads show the one with the later stamp. This skew is within the limit.
+        // Reads return the sibling with the later timestamp. This clock skew is within the limit.
         cluster.world.set_clock(cluster.order[FIRST], 400);
         let die = async {
             deliver_unanswered(&cluster).await;
@@ -149,7 +149,7 @@ pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
     })
 }
 
-/// The successor counts the deposed coordinator's increment before that one learns of its deposal.
+/// The successor reads the old coordinator's increment before the old coordinator learns that it was deposed.
 pub fn both_coordinators_increment(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = with_old_value(
@@ -203,7 +203,7 @@ pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
     })
 }
 
-/// The command waits in a link until long after its client was told UNKNOWN.
+/// The network delays a forwarded command until long after its client has received UNKNOWN.
 pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = with_old_value(
@@ -230,14 +230,15 @@ pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     })
 }
 
-/// Terms keep two coordinators exact, so no reply is wrong. But they depose each other with every write, and a deposed write
-/// that returns the value which it replaced is answered with UNKNOWN.
+/// With two coordinators, terms keep all replies correct. But each write deposes the other coordinator, so GETSET fails with
+/// UNKNOWN.
 pub fn one_link_stays_broken(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = with_old_value(trial, without_syncs(3)).await;
         cluster.part(FIRST, SECOND, Some(Cut::Refuse));
         sleep(Duration::from_secs(10)).await;
-        // The second owner has coordinated until it heard from the third. This write takes the term back.
+        // The second owner coordinated until it learned from the third that the first is alive. This write reclaims the term for
+        // the first.
         assert_eq!(cluster.ask(FIRST, STRICT, "SET k old").await, Reply::ok());
         for place in [FIRST, SECOND].into_iter().cycle().take(20) {
             let reply = cluster.ask(place, STRICT, "GETSET k new").await;
@@ -261,7 +262,7 @@ async fn read_until_leased(cluster: &Cluster) {
     panic!("the coordinator gets no leases");
 }
 
-/// The successor replaces the value, and the first owner goes on if it was paused.
+/// Deposes the lease holder, overwrites `k`, and checks that the lease holder does not return the old value.
 async fn leases_end_in_time(cluster: &Cluster) -> Verdict {
     depose(cluster).await;
     assert_eq!(cluster.ask(SECOND, STRICT, "SET k new").await, Reply::ok());
@@ -272,7 +273,8 @@ async fn leases_end_in_time(cluster: &Cluster) -> Verdict {
     Ok(())
 }
 
-/// A coordinator gets leases only from owners that it has pulled from, so these clusters sync.
+/// Starts a cluster whose coordinator holds read leases. Syncs are enabled, since it gets leases only from owners that it has
+/// synced from.
 async fn with_leases(trial: Trial) -> Cluster {
     let mut config = slow_to_suspect();
     config.options.sync_interval = Duration::from_secs(1);
@@ -293,11 +295,11 @@ pub fn a_lease_holder_is_paused(trial: Trial) -> Verdict {
     })
 }
 
-/// Another database gets another N, which leaves the owners of this one as they are.
+/// Changes the layout without moving the tested key, by changing another database's N.
 pub fn a_lease_holder_is_deposed_in_a_new_layout(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = with_leases(trial).await;
-        // The change waits for the third owner, and so lasts long enough for the bug to notice it.
+        // Stall the third owner, so that the layout change lasts long enough to trigger the bug.
         stall(&cluster, [THIRD]);
         let wish = LayoutRequest::ReplicasOf(Db(1), Some(2));
         cluster.node(FIRST).layout.stage_edit(&wish, true).unwrap();

@@ -37,10 +37,10 @@ fn wish(world: &World, wish: &LayoutRequest) {
         .unwrap();
 }
 
-/// A partition with one owner, so that no other node has what its next owner lacks.
+/// The move of a partition with N = 1, so that no other replica can mask a write that the new owner lacks.
 struct Move {
     cluster: Cluster,
-    /// The places of the next owner, and of the node that is neither. The present owner has the first.
+    /// The preference list positions of the new owner and of the uninvolved node. The current owner is at 0.
     next: usize,
     bystander: usize,
 }
@@ -73,14 +73,14 @@ impl Move {
         }
     }
 
-    /// Whether the next owner has pulled the partition, and reads it by itself.
+    /// Returns whether the new owner has fetched the partition and serves its reads.
     fn has_flipped(&self) -> bool {
         let next = self.cluster.node(self.next);
         next.coordinator.view.load().owns(Partition(0))
     }
 }
 
-/// The change must wait, and the present owner must keep the partition.
+/// The layout change must wait, and the current owner must keep the partition.
 pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
     simulate(async {
         let Move { cluster, next, .. } = Move::begin(trial, false).await;
@@ -89,10 +89,10 @@ pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
     })
 }
 
-/// Writes arrive all through the pull, and the former owner dies before it can give back what it has.
+/// Writes continue during the transfer, and the old owner dies before its final handoff.
 pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
     simulate(async {
-        // A takeover would wait for the former owner to return or be removed.
+        // Use unfenced writes: a fenced takeover would wait until the old owner returns or is removed.
         let moving = Move::begin(trial, true).await;
         let cluster = &moving.cluster;
         let mut writes = JoinSet::new();
@@ -117,7 +117,7 @@ pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
     })
 }
 
-/// The former owner still reads by itself, so no write may be acknowledged without it.
+/// The old owner still serves reads locally, so no write may be acknowledged without it.
 pub fn an_owner_does_not_hear_that_it_was_replaced(trial: Trial) -> Verdict {
     simulate(async {
         let moving = Move::begin(trial, false).await;
@@ -128,7 +128,7 @@ pub fn an_owner_does_not_hear_that_it_was_replaced(trial: Trial) -> Verdict {
             }
         };
         timeout(10 * LONG, flipped).await.unwrap();
-        // Unlike a cut, this also holds back the messages that are on their way.
+        // Unlike cutting a link, pausing also holds back messages in flight.
         cluster.world.net.set_paused(cluster.node(0).me, true);
         for place in [moving.next, moving.bystander].into_iter().cycle().take(30) {
             if cluster.ask(place, STRICT, "SET k new").await == Reply::ok()
@@ -142,7 +142,7 @@ pub fn an_owner_does_not_hear_that_it_was_replaced(trial: Trial) -> Verdict {
     })
 }
 
-/// A database of sole owners gets three, while the list of each partition's owners stays as it is. Then a node dies.
+/// Raises a database's N from 1 to 3 without changing the preference lists, then kills a node.
 pub fn a_database_gets_more_owners(trial: Trial) -> Verdict {
     simulate(async {
         let mut config = config(3, 3, 16);
@@ -166,7 +166,7 @@ pub fn a_database_gets_more_owners(trial: Trial) -> Verdict {
     })
 }
 
-/// The node can learn of its removal only from the members that it turns to when it wakes up.
+/// The paused node can learn of its removal only from the members that it contacts after resuming.
 pub fn a_paused_node_is_removed(trial: Trial) -> Verdict {
     simulate(async {
         let world = started_with(config(4, 3, 16), trial.seed, trial.plant).await;

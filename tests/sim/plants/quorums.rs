@@ -41,7 +41,8 @@ pub fn one_of_four_owners_answers(trial: Trial) -> Verdict {
     })
 }
 
-/// The second owner's disk fails while the write is on its way. Earlier, the coordinator would know and not count that owner.
+/// The second owner's disk fails while the write is in flight. After an earlier failure the coordinator would already exclude
+/// that owner.
 pub fn an_owner_refuses(trial: Trial) -> Verdict {
     simulate(async {
         let cluster = trial.start(without_syncs(3)).await;
@@ -49,7 +50,7 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
         let fail = async {
             let second = cluster.node(1);
             cluster.world.break_disk(cluster.order[1]);
-            // A node notices a broken disk at its next write, which this is.
+            // Force a disk write, so that the node detects the failure.
             let terms = second.replica().terms();
             let next = terms.latest(Partition(0)).next(second.me);
             terms.adopt(Partition(0), next).unwrap();

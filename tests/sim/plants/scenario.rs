@@ -1,7 +1,7 @@
-//! What scenarios of planted bugs share: how they are run, and the check for a lost write.
+//! Helpers that run the scenarios for planted bugs and check for lost writes.
 //!
-//! A scenario is a directed history. It returns the promise that was broken, and panics if the history did not go as planned.
-//! It must end the same way under every seed, so that it does not depend on the order of tasks.
+//! A scenario is a scripted sequence of commands and faults. It returns any violated guarantee, and panics if its setup fails.
+//! Its result must be the same for every seed, so that it does not depend on task scheduling.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use tokio::time::sleep;
 use crate::ranked::{Cluster, STRICT};
 use crate::scenarios::{config, started_with};
 
-/// A bug that only a final check of seeds consults. Planting most bugs turns batches and leases off, so a run with this one
-/// tells the effects of a bug from the effects of planting it.
+/// A control bug that affects no scenario. Planting most bugs disables batching and leases, so a run with this one separates that
+/// side effect from the bug under test.
 const INERT: Plant = Plant::JoinKeepsWeight;
 
-/// How a promise was broken, if one was.
+/// The result of a scenario. An error describes the violated guarantee.
 pub type Verdict = Result<(), String>;
 
 pub type Scenario = fn(Trial) -> Verdict;
@@ -37,7 +37,7 @@ impl Trial {
     }
 }
 
-/// Checks that under each seed a scenario breaks a promise with the bug, and none without it.
+/// Checks that, for each seed, the scenario fails with the planted bug and passes without it.
 pub fn check(scenario: Scenario, plant: Plant, seeds: Range<u64>) -> Result<String, String> {
     let mut sound = vec![None];
     if !plant.is_about_streams_or_leases() {

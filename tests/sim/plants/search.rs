@@ -1,8 +1,8 @@
 //! The search for a seed that shows a planted bug.
 //!
-//! Any change to the program gives every seed another history, so no seed is remembered. Drawing a seed's configuration costs
-//! microseconds, and running it a fraction of a second. So a search draws many, and first runs those that suit the bug. They
-//! run as drawn, with the ordinary clients and checks: `REDYNAMO_SEED` and `REDYNAMO_BUG` replay them.
+//! Any code change alters the history of every seed, so no seeds are hard-coded. Generating a configuration takes microseconds
+//! and running it a fraction of a second, so a search generates many and first runs those likely to expose the bug. They run
+//! unmodified: `REDYNAMO_SEED` and `REDYNAMO_BUG` replay them.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use redynamo::sim::{Choice, Plant, SimConfig};
 use crate::campaign::{choice, cpu_time, run_watched};
 use crate::number;
 
-/// Most suited seeds that a search runs. If one in twenty shows the bug, one search in 28,000 finds none.
+/// The maximum number of preselected seeds that a search runs. If one in twenty exposes the bug, one search in 28,000 misses it.
 const SUITED: usize = 200;
 
-/// Most configurations that a search draws, so that it ends even if none suits.
+/// The maximum number of configurations that a search generates, so that it ends even if none matches.
 const DRAWS: u64 = 20_000_000;
 
 /// The seeds whose configuration is `wanted`, in ascending order.
@@ -29,7 +29,7 @@ pub fn ordinary(plant: Plant) -> impl Iterator<Item = u64> {
     (0..1_000).filter(move |seed| plant.shows_in(&SimConfig::draw(&mut Rng::new(*seed))))
 }
 
-/// The seeds of a search: suited ones first. Ordinary ones follow, in case the program has changed what suits the bug.
+/// Returns the seeds to try: first those that match `suits`, then ordinary ones in case that heuristic is outdated.
 pub fn candidates(plant: Plant, suits: impl Fn(&SimConfig) -> bool) -> impl Iterator<Item = u64> {
     let suited = seeds(move |config| plant.shows_in(config) && suits(config));
     suited.take(SUITED).chain(ordinary(plant))
@@ -85,7 +85,7 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
         Plant::ClearReachesTooFar | Plant::WaitBelievesAll => {
             is_lively(config) && faults.weather.loss > 0.05 && faults.nobody_ends()
         }
-        // Nearly any run shows the others.
+        // Almost any run exposes the remaining bugs, so pick short runs.
         _ => config.clients == 2 && config.chaos < Duration::from_secs(7),
     };
     is_cheap(config) && (needs_old || config.old.is_empty()) && is_frequent
@@ -96,7 +96,8 @@ pub fn is_cheap(config: &SimConfig) -> bool {
     config.nodes <= 4 && config.faults.longest.is_zero() && config.old.iter().sum::<u64>() < 2_000
 }
 
-/// Whether ambushes hit all keys of a lively cluster, and no other fault spoils them.
+/// Returns whether a busy single-partition cluster gets targeted faults (ambushes), and no random crashes, link failures or
+/// pauses.
 pub fn is_ambushed(config: &SimConfig) -> bool {
     let faults = &config.faults;
     is_lively(config) && faults.ambushes > 0 && faults.crashes + faults.cuts + faults.pauses == 0
@@ -131,7 +132,7 @@ pub fn find(plant: Plant, seeds: impl Iterator<Item = u64>) -> Result<String, St
     Err(format!("none of {tries} seeds shows it"))
 }
 
-/// The first violation of a seed that has one only with the bug.
+/// Returns a seed's first violation with the planted bug, provided that the seed passes without it.
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
     let run = |plant| {
@@ -141,7 +142,7 @@ fn shows(plant: Plant, seed: u64) -> Option<String> {
         };
         run_watched(seed, &choice)
     };
-    // This tests the checkers, which must do without the nodes' own assertions.
+    // Ignore the nodes' own assertions: the history checkers must detect the bug unaided.
     let report = run(Some(plant));
     let mut violations = report.violations.iter();
     let violation = violations.find(|it| !report.failed_assertions.contains(it))?;

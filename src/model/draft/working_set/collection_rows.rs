@@ -8,11 +8,11 @@ use crate::model::draft::collections::part_of;
 use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE};
 use crate::model::summarize::move_row;
 
-/// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.
+/// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
 const ENDED_BY_ROW: u64 = if cfg!(test) { 4 } else { 32 };
 
 impl RowEditor<'_> {
-    /// Writes rows of a collection that were taken elsewhere; the key may hold other things as well.
+    /// Writes collection rows that were exported from another key. Other content of `key` is kept.
     pub fn put_exported_elements(
         &mut self,
         key: &[u8],
@@ -71,7 +71,7 @@ impl RowEditor<'_> {
         Ok(changed)
     }
 
-    /// Ends what of a key's collections a client has seen.
+    /// Deletes the element versions that the client's `context` covers.
     pub(in crate::model::draft) fn clear_named(
         &mut self,
         key: &[u8],
@@ -89,11 +89,11 @@ impl RowEditor<'_> {
         if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
             return self.clear_parts(key);
         }
-        // Something came since: that stays.
+        // Keep the versions that were written after the client's read.
         self.clear_rows(key, None, clear)
     }
 
-    /// Takes what `clear` names out of a key's rows, of all kinds or one.
+    /// Removes the versions that `clear` contains from a key's rows, optionally only for one type.
     pub(in crate::model::draft) fn clear_rows(
         &mut self,
         key: &[u8],
@@ -130,7 +130,7 @@ impl RowEditor<'_> {
         Ok(self.known_of(key)?.parts().into())
     }
 
-    /// What a key's head row tells, without the command having looked at it.
+    /// Returns a key's head row and summaries. This read does not affect [`Draft::is_conditional`].
     pub(in crate::model::draft) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         let at = self.locate(key)?;
         let head = &self.set.rows[at];
@@ -145,8 +145,7 @@ impl RowEditor<'_> {
         })
     }
 
-    /// Ends the collections under a key, be they to be seen or not: row by row if they are few, else by naming all that
-    /// is known of the region.
+    /// Deletes a key's collections, including expired ones: row by row if they are small, otherwise with a range tombstone.
     pub(in crate::model::draft) fn clear_parts(&mut self, key: &[u8]) -> Result<(), Fault> {
         let parts = self.parts_of(key)?;
         if parts.iter().all(KindSummary::is_spent) {
@@ -171,8 +170,8 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    /// Subtracts removed sums from counters that other actors extended before they learned of the
-    /// removal. Takes the rows, each with the sums seen there.
+    /// Subtracts deleted sums from counters that other actors incremented before they learned of the deletion. `seen` lists each
+    /// row with its sums at the time of deletion.
     pub fn take_off(&mut self, head: &Bytes, seen: &[((Tag, Bytes), Seen)]) -> Result<(), Fault> {
         let head_at = self.locate_row(head.clone())?;
         for ((tag, row), seen) in seen {
@@ -183,7 +182,7 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    /// Removes what is left in the head row of a key that is absent, or is to be; says whether there was anything.
+    /// Removes all but the tombstones from the head row of an absent or deleted key. Returns whether anything was removed.
     pub(in crate::model::draft) fn sweep_head(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let spent = |version: &Version| version.payload.is_tombstone();
         let at = self.locate(key)?;
@@ -195,8 +194,8 @@ impl RowEditor<'_> {
         Ok(!all_spent)
     }
 
-    /// Changes rows of a key, elements and those beside them, as `choose` says of each: what is in the draft already first,
-    /// then what is stored, a page at a time.
+    /// Applies the edit that `choose` returns to each element and metadata row of a key. Visits the draft's rows first, then the
+    /// stored rows page by page.
     fn change_each<C: FnOnce(&mut Edit)>(
         &mut self,
         key: &[u8],
@@ -227,7 +226,7 @@ impl RowEditor<'_> {
         }
     }
 
-    /// Removes rows one by one: all of them, or those in which others' counters have run, or that remember it.
+    /// Deletes rows one by one. Unless `all` is set, deletes only rows that hold or record other actors' increments.
     fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
@@ -251,7 +250,7 @@ impl RowEditor<'_> {
             .write(Payload::RangeTombstone(clear));
         for at in self.set.live_positions_of(&head) {
             self.set.keep(at);
-            // What others' counters left behind is what stays.
+            // Only counter tombstones survive the deletion.
             self.set.rows[at]
                 .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
         }
@@ -263,7 +262,7 @@ impl RowEditor<'_> {
 }
 
 impl Edit<'_> {
-    /// Removes what was written until a deadline that has passed.
+    /// Removes the versions written at or before `until`, a deadline that has passed.
     fn clear_until(&mut self, until: u64) {
         self.clear_where(|version| version.stamp.ms() <= until);
     }
@@ -284,7 +283,7 @@ impl Edit<'_> {
 }
 
 impl Row {
-    /// Takes out what ended collections before, in favour of what ends them now and names as much.
+    /// Supersedes the row's range tombstones, and merges their clocks into the new tombstone `clear`.
     fn supersede_clears(&mut self, clear: &mut Clock) {
         let former: SmallVec<[Dot; 2]> = self.cell.cleared().map(|(dot, _)| dot).collect();
         self.cell.cleared().for_each(|(_, clock)| clear.join(clock));

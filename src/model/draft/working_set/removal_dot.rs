@@ -1,4 +1,4 @@
-//! A dot for a write that removes, so that a replica's clock shows whether it has the removal.
+//! Issues a dot for a deletion, so that a replica's clock shows whether it has applied the deletion.
 
 use super::{Row, RowEditor};
 

@@ -1,5 +1,5 @@
-//! A savepoint: what a draft was like before one of several commands over it. One that fails is undone alone; and what one
-//! has changed can be told apart from what those before it had.
+//! A savepoint records a draft's state before one of several commands. It allows rolling back a failed command, and listing the
+//! changes of that command alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::model::name::member_of;
 use crate::model::row::RowKey;
 use crate::model::visible::Visible;
 
-/// The rows that changed since, as they were.
+/// The previous state of each row changed since the savepoint.
 pub(super) struct Savepoint {
     rows: Vec<SavedRow>,
 }
@@ -34,21 +34,21 @@ struct SavedRow {
 pub struct Became {
     /// Its head row's name.
     pub head: Bytes,
-    /// Its head row as it was, with a key summary that says what its other rows were.
+    /// The head row and key summary before the command.
     pub before: Arc<Cell>,
-    /// Its head row as it is now, with an up-to-date key summary.
+    /// The head row and key summary after the command.
     pub after: Arc<Cell>,
-    /// Its other rows that were changed: their names, and what they were and are.
+    /// The key's other changed rows, as `(row key, before, after)`.
     pub rows: Vec<(Bytes, Arc<Cell>, Arc<Cell>)>,
 }
 
 impl Became {
-    /// Whether the key had expired, and its remains were removed or overwritten.
+    /// Returns whether the key had expired, and its remains were removed or overwritten.
     pub fn has_expired(&self, now: u64) -> bool {
         has_ended(&self.before, now) && !has_ended(&self.after, now)
     }
 
-    /// Whether a reader of its collections finds what was there before.
+    /// Returns whether the visible elements of the key are unchanged.
     pub fn is_unchanged_for_readers(&self, now: u64) -> bool {
         let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
         !has_ended(&self.before, now)
@@ -58,7 +58,7 @@ impl Became {
                 .all(|(_, before, after)| text(before) == text(after))
     }
 
-    /// The fields that had expired and were removed or overwritten, by deadline.
+    /// Returns the expired hash fields that were removed or overwritten, sorted by deadline.
     pub fn expired_fields(&self, now: u64) -> Vec<Bytes> {
         let end = |cell: &Cell| Visible::of(cell.versions(), 0).map(|it| it.deadline());
         let has_expired =
@@ -72,7 +72,7 @@ impl Became {
         rows.iter().filter_map(|(row, ..)| field_of(row)).collect()
     }
 
-    /// The fields that were there and were changed or removed, in that order.
+    /// Returns the existing hash fields that were changed or removed, in the order of the changes.
     pub fn changed_fields(&self, now: u64) -> Vec<Bytes> {
         let rows = self
             .rows
@@ -81,7 +81,7 @@ impl Became {
         rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
-    /// How many rows that are meant a reader finds now and did not before (`true`), or the other way round.
+    /// Counts the rows matching `is_meant` that were added (if `came`) or removed (otherwise).
     pub fn count(&self, now: u64, came: bool, is_meant: impl Fn(Tag, &[u8]) -> bool) -> usize {
         let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
         let meant = self
@@ -94,7 +94,7 @@ impl Became {
     }
 }
 
-/// The field that a row of a hash holds.
+/// Returns the field name if `row` belongs to a hash.
 fn field_of(row: &Bytes) -> Option<Bytes> {
     let (tag, _) = RowKey::split(row)?;
     (tag == Kind::Hash.tag()).then(|| member_of(&RowKey::element_of(row)))
@@ -114,7 +114,7 @@ impl RowEditor<'_> {
         self.set.saved = Some(Savepoint { rows });
     }
 
-    /// Undoes what was changed since the draft was saved: dots that were given since will be given again.
+    /// Rolls back to the savepoint. Dots issued since then will be reused.
     pub fn go_back(&mut self) {
         let Some(saved) = self.set.saved.take() else {
             return;
@@ -132,7 +132,7 @@ impl RowEditor<'_> {
 }
 
 impl WorkingSet {
-    /// Keys of which something was changed since the draft was saved.
+    /// Returns the keys changed since the savepoint.
     pub fn changed_since(&self) -> Vec<Became> {
         let Some(saved) = &self.saved else {
             return Vec::new();
@@ -147,7 +147,7 @@ impl WorkingSet {
             let place = match places.get(&head) {
                 Some(place) => *place,
                 None => {
-                    // A key of which an element was changed has its head row here as well.
+                    // The draft always holds the head row of a key whose element it changed.
                     let Some(became) = self.became(saved, head.clone()) else {
                         continue;
                     };
@@ -185,7 +185,7 @@ impl WorkingSet {
         })
     }
 
-    /// Notes a row that is about to be changed.
+    /// Saves a row in the current savepoint before the row changes.
     pub(super) fn keep(&mut self, at: usize) {
         self.mark_stale(at);
         let row = &mut self.rows[at];

@@ -1,14 +1,15 @@
-//! The cached rows of one key's collections, in order.
+//! An ordered cache of the element rows of one key.
 //!
 //! ```text
 //! names ─▶ │ known: row, row, row │ unknown │ known: row │ known, empty │ unknown │
 //! ```
 //!
-//! The cache records which ranges it knows completely. A read of such a range does not reach the store, so it passes over
-//! neither the deletion markers of removed rows nor the rows that a range tombstone hides. A collection that was created
-//! while its key was cached is known as a whole.
+//! The cache records which ranges it holds completely ("known" ranges). A read of such a range does not reach the store, so it
+//! need not skip deletion markers or rows that a range tombstone hides. A collection created while its key was cached is
+//! completely known.
 //!
-//! A row's name here is its tag and element. A small collection is one [`Piece`]; a large one is evicted piece by piece.
+//! In this module, a row's name is its tag followed by its element. A small collection fits in one [`Piece`]; a large one is
+//! evicted piece by piece.
 
 mod piece;
 
@@ -19,23 +20,23 @@ use smallvec::SmallVec;
 
 use self::piece::Piece;
 
-/// A longer row is not cached. Only data of format 2 has one, until it is moved into pages.
+/// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
 const LONGEST_ROW: usize = 16 << 20;
-/// The longest name, or bound of a range.
+/// The maximum length of a row name or range bound.
 pub(super) const LONGEST_NAME: usize = u16::MAX as usize;
 
-/// The known ranges of a key's rows.
+/// The cached ranges of one key's element rows.
 #[derive(Debug)]
 pub(super) struct CachedRows {
-    /// The piece that begins at the empty name.
+    /// The lowest piece, whose lower bound is the empty name.
     first: Piece,
     others: BTreeMap<LowerBound, Piece>,
     weight: usize,
-    /// The piece that eviction has passed last.
+    /// The CLOCK eviction hand: the piece that was examined last.
     hand: Option<Box<LowerBound>>,
 }
 
-/// A name, after its first bytes as numbers: most comparisons end there.
+/// A row name, preceded by its first 16 bytes as integers, which decide most comparisons.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LowerBound(u64, u64, SmallVec<[u8; 32]>);
 
@@ -52,19 +53,19 @@ impl LowerBound {
     }
 }
 
-/// Why a walk has ended.
+/// Why an iteration over cached rows ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WalkEnd {
     /// The range has no more rows.
     Complete,
-    /// The caller had enough.
+    /// The callback stopped the iteration.
     Stopped,
-    /// Nothing is known beyond this bound.
+    /// The rows beyond this bound are not cached.
     Unknown(Vec<u8>),
 }
 
 impl CachedRows {
-    /// Holds no row. If it `is_known`, the key has none.
+    /// Creates an empty cache. `is_known` means that the key is known to have no rows.
     pub fn new(is_known: bool) -> CachedRows {
         let first = Piece::new(b"", is_known);
         CachedRows {
@@ -75,7 +76,7 @@ impl CachedRows {
         }
     }
 
-    /// The memory that it takes.
+    /// Returns the memory usage in bytes.
     pub fn weight(&self) -> usize {
         self.weight
     }
@@ -84,7 +85,7 @@ impl CachedRows {
         self.others.is_empty()
     }
 
-    /// The stored form of a row, which is empty if the row is absent. `None` if that is unknown.
+    /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let piece = self.pieces_down_from(&LowerBound::of(name)).next()?;
         let (at, is_there) = piece.find(name);
@@ -181,7 +182,7 @@ impl CachedRows {
         WalkEnd::Complete
     }
 
-    /// Evicts the next piece, unless it was used since the last round. Returns false when a round is over.
+    /// Evicts the next piece, unless it was used since the previous eviction pass. Returns false at the end of a pass.
     pub fn evict_next(&mut self) -> bool {
         let next = match self.hand.take() {
             None => Some(LowerBound::of(b"")),
@@ -214,7 +215,7 @@ impl CachedRows {
         }
     }
 
-    /// The piece that contains a name, and those before it.
+    /// Returns the piece that contains `name`, then all lower pieces in descending order.
     fn pieces_down_from<'s>(
         &'s self,
         name: &LowerBound,
@@ -226,7 +227,7 @@ impl CachedRows {
             .chain([&self.first])
     }
 
-    /// Changes the piece that contains `name`, and splits or drops it if that is due.
+    /// Modifies the piece that contains `name`, then splits the piece if it is too large or drops it if it is redundant.
     fn change<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Piece) -> T) -> T {
         let name = LowerBound::of(name);
         let piece = self

@@ -2,35 +2,35 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A piece with more entries, or more bytes, is split.
+/// The maximum (entries, bytes) of a piece; a larger piece is split.
 const MOST: (usize, usize) = if cfg!(test) { (6, 200) } else { (64, 4096) };
 
-/// Entries in the order of their names. The first one is named after the piece's lower bound.
+/// A sorted run of cache entries. The first entry's name is the run's lower bound.
 #[derive(Debug, Default)]
 pub(super) struct Piece {
-    /// Names and values in the order of their arrival. What was replaced stays until the buffer is full.
+    /// Names and values in insertion order. Replaced entries stay until the buffer is compacted.
     bytes: Vec<u8>,
     places: Vec<Place>,
-    /// The bytes that entries refer to.
+    /// The number of buffer bytes still in use.
     live: usize,
-    /// All names begin with so many equal bytes, at least.
+    /// The length of a prefix that all names share.
     common: u16,
     is_used: AtomicBool,
 }
 
-/// Describes all names from its own up to that of the next entry.
+/// A cache entry, which covers all row names from its own name up to that of the next entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Interval<'a> {
     pub name: &'a [u8],
-    /// The stored form of the row with this name. Empty if there is none.
+    /// The encoded row with this name; empty if there is no such row.
     pub value: &'a [u8],
-    /// Whether the interval is known to hold no other row. Otherwise nothing is known of it.
+    /// True if the interval is known to contain no other row; false if the interval is not cached.
     pub is_known: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Place {
-    /// The four bytes of the name after the common ones. With them a search reads one name, and not one in each step.
+    /// The four bytes of the name after the common prefix. A search compares these, and usually reads only one full name.
     hint: u32,
     start: u32,
     value_len: u32,
@@ -45,7 +45,6 @@ impl Place {
 }
 
 impl Piece {
-    /// A piece without rows.
     pub fn new(bound: &[u8], is_known: bool) -> Piece {
         let mut piece = Piece::default();
         piece.insert(0, bound, b"", is_known);
@@ -56,7 +55,7 @@ impl Piece {
         self.places.len()
     }
 
-    /// The memory that it takes, with its place in a half-full tree.
+    /// Returns the memory usage in bytes, including the piece's slot in a half-full B-tree.
     pub fn weight(&self) -> usize {
         self.bytes.capacity() + self.places.capacity() * size_of::<Place>() + 3 * size_of::<Piece>()
     }
@@ -73,10 +72,11 @@ impl Piece {
         }
     }
 
-    /// The entry whose interval contains `name`, and whether it has that name. `name` must not be below the piece.
+    /// Returns the index of the entry whose interval contains `name`, and whether the name matches exactly. `name` must not be
+    /// below the piece's lower bound.
     pub fn find(&self, name: &[u8]) -> (usize, bool) {
         let (common, hint) = (usize::from(self.common), hint_of(name, self.common));
-        // Not a binary search, whose loads would wait for each other.
+        // A linear scan avoids the dependent memory loads of a binary search.
         let below = self
             .places
             .iter()
@@ -100,7 +100,7 @@ impl Piece {
         &self.bytes[place.start as usize..][..place.name_len.into()]
     }
 
-    /// Takes the hints from behind all that the names have in common now.
+    /// Recomputes the common prefix of the names, and each entry's search hint.
     fn renew_hints(&mut self) {
         let (first, last) = (self.entry(0).name, self.entry(self.len() - 1).name);
         self.common = first.iter().zip(last).take_while(|(a, b)| a == b).count() as u16;
@@ -109,7 +109,7 @@ impl Piece {
         }
     }
 
-    /// Whether the piece is one interval without a row.
+    /// Returns whether the piece consists of a single interval and holds no row.
     pub fn is_bare(&self) -> bool {
         matches!(self.places[..], [Place { value_len: 0, .. }])
     }
@@ -118,12 +118,12 @@ impl Piece {
         self.is_used.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it was used since the last call.
+    /// Returns and resets the piece's "recently used" flag.
     pub fn take_use(&mut self) -> bool {
         std::mem::take(self.is_used.get_mut())
     }
 
-    /// Sets a row, or removes it if `value` is empty. Returns false, and does nothing, if its interval is unknown.
+    /// Sets a row, or removes it if `value` is empty. Does nothing and returns false if the row's interval is not cached.
     pub fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
         let (at, is_there) = self.find(name);
         let place = self.places[at];
@@ -146,7 +146,7 @@ impl Piece {
         true
     }
 
-    /// Marks `[from, to)` as known; without `to`, up to the end of the piece.
+    /// Marks `[from, to)` as completely cached. Without `to`, the range extends to the end of the piece.
     pub fn mark_known(&mut self, from: &[u8], to: Option<&[u8]>) {
         let start = self.cut(from);
         let end = match to {
@@ -174,7 +174,7 @@ impl Piece {
         Some(upper)
     }
 
-    /// Has an interval begin at `name`, and returns it.
+    /// Ensures that an interval begins at `name`, and returns its index.
     fn cut(&mut self, name: &[u8]) -> usize {
         let (at, is_there) = self.find(name);
         if is_there {
@@ -209,7 +209,7 @@ impl Piece {
         *self = self.copy_of(&self.places, spare);
     }
 
-    /// A piece of some of the entries, with room for `spare` bytes more.
+    /// Copies the given entries into a new piece with `spare` bytes of extra capacity.
     fn copy_of(&self, places: &[Place], spare: usize) -> Piece {
         let live = places.iter().map(|place| place.len()).sum();
         let mut bytes = Vec::with_capacity(live + spare);

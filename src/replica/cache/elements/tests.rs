@@ -1,11 +1,11 @@
-//! Cached rows against a map that stands for the store.
+//! Tests the element cache against a map that models the store.
 
 use super::*;
 use crate::base::rng::Rng;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Names that are prefixes of each other, end in zeros, and differ only behind the sixteenth byte.
+/// Returns a random name. Names may be prefixes of each other, end in zeros, or differ only after the sixteenth byte.
 fn any_name(rng: &mut Rng) -> Vec<u8> {
     let mut name = vec![1; [0, 15, 40][rng.below(3) as usize]];
     for _ in 0..rng.below(4) {
@@ -14,7 +14,7 @@ fn any_name(rng: &mut Rng) -> Vec<u8> {
     name
 }
 
-/// Checks both walks, and returns whether they were complete.
+/// Checks ascending and descending iteration against the model. Returns whether the range was completely cached.
 fn check_walks(cached: &CachedRows, model: &Model, from: &[u8], to: &[u8]) -> bool {
     let of = |from: &[u8], to: &[u8]| -> Vec<_> {
         model
@@ -44,7 +44,7 @@ fn check_walks(cached: &CachedRows, model: &Model, from: &[u8], to: &[u8]) -> bo
 }
 
 #[test]
-fn known_ranges_equal_the_store_under_writes_fills_and_eviction() {
+fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
     for seed in 0..60 {
         let (mut rng, mut model) = (Rng::new(seed), Model::new());
         let mut cached = CachedRows::new(seed % 2 == 0);
@@ -85,7 +85,7 @@ fn known_ranges_equal_the_store_under_writes_fills_and_eviction() {
 }
 
 #[test]
-fn a_queue_takes_no_memory_for_the_rows_that_have_left_it() {
+fn cached_queue_uses_no_memory_for_removed_rows() {
     for name in [
         u64::to_be_bytes,
         |n: u64| (!n).to_be_bytes(),

@@ -1,4 +1,5 @@
-//! Range reads of a key's rows: from the cache as far as it knows the range, and then from the store with pending rows laid over it.
+//! Range reads of a key's rows. The cached part of a range comes from the cache, and the rest from the store, overlaid with
+//! uncommitted rows.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use crate::replica::cache::elements::{LONGEST_NAME, WalkEnd};
 use crate::replica::cache::row_cache::{decode_shared, without_hidden};
 use crate::storage::{Space, StoreError};
 
-/// The least number of rows that are read from the store at once: a queue's next pop will want them.
+/// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
 const READ_AHEAD: usize = if cfg!(test) { 2 } else { 32 };
-/// The rows, and their bytes, that a scroll takes from the cache. It reads the others from the store when they are asked for.
+/// The maximum (rows, bytes) that a range iterator copies from the cache. It reads the rest lazily from the store.
 const SCROLLED_FROM_CACHE: (usize, usize) = if cfg!(test) {
     (5, 1_000)
 } else {
     (1_024, 256 << 10)
 };
 
-/// A row key, and the stored form of its cell.
+/// A row key and the encoded row.
 type StoredRow = (Bytes, Bytes);
 
 /// The rows `[from, to)` of one key, and the order in which to read them.
@@ -45,7 +46,7 @@ impl Scan {
         }
     }
 
-    /// The bound at which to go on after a row.
+    /// Returns the bound at which to resume the scan after `row`.
     fn beyond(&self, row: &Bytes) -> Bytes {
         if self.descends {
             row.clone()
@@ -70,7 +71,7 @@ impl Scan {
         } = bound;
     }
 
-    /// The length of what all its row keys begin with, if the cache can hold the range.
+    /// Returns the length of the key prefix that all rows of the range share, or `None` if the range cannot be cached.
     fn prefix_len(&self) -> Option<usize> {
         let len = RowKey::kin(&self.from)?.len() - 1;
         let fits = self.from.len().max(self.to.len()) < LONGEST_NAME + len;
@@ -79,7 +80,7 @@ impl Scan {
 }
 
 impl RegionRows<'_> {
-    /// Up to `limit` rows of a range without what clears hide, and where to go on if there may be more.
+    /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
     pub(super) fn page(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
         let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
         let (mut rows, end) = self.cached(&mut scan, (limit, usize::MAX));
@@ -96,7 +97,7 @@ impl RegionRows<'_> {
         Ok((self.shown(&head, rows)?, next))
     }
 
-    /// The first or last row that begins with `kin`, if the cache knows it.
+    /// Returns the first or last row with the prefix `kin`, if it is cached.
     pub(super) fn cached_end(
         &self,
         kin: &[u8],
@@ -113,13 +114,13 @@ impl RegionRows<'_> {
             .pop())
     }
 
-    /// All rows of a range as they are now.
+    /// Returns an iterator over a snapshot of the rows in a range.
     pub(super) fn scrolled(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
         let head = self.head_of_range(&scan)?;
         let (cached, end) = self.cached(&mut scan, SCROLLED_FROM_CACHE);
         match (&end, cached.last()) {
             (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.beyond(row)),
-            // So that repeated scrolls come to be served from memory.
+            // Cache a few more rows each time, so that repeated reads are eventually served from memory.
             (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD)?),
             _ => {}
         }
@@ -157,7 +158,8 @@ impl RegionRows<'_> {
         self.cache.head(self.store, kin)
     }
 
-    /// Takes rows from the cache, up to a number and a size. Where it knows no more, `scan` is left with the rest.
+    /// Reads up to `count` rows or `size` bytes from the cache. If it reaches an uncached range, it advances `scan` to that
+    /// point.
     fn cached(&self, scan: &mut Scan, (count, size): (usize, usize)) -> (Vec<StoredRow>, WalkEnd) {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         if scan.from >= scan.to {
@@ -221,8 +223,8 @@ impl RegionRows<'_> {
         ))
     }
 
-    /// The first `limit` stored rows of a range, hidden ones too, with the pending rows among them; and where to go on if
-    /// there may be more.
+    /// Returns the first `limit` stored rows of a range, including hidden ones, overlaid with uncommitted rows. Also returns the
+    /// bound at which to resume if there may be more.
     pub(super) fn stored(
         &self,
         scan: &Scan,
@@ -261,7 +263,7 @@ impl RegionRows<'_> {
         pending
     }
 
-    /// Decodes rows of the key of `head`, without what clears hide.
+    /// Decodes rows of the key whose head row is `head`, omitting versions that range tombstones hide.
     pub(super) fn shown(
         &self,
         head: &Cell,
@@ -279,7 +281,7 @@ impl RegionRows<'_> {
     }
 }
 
-/// Copies a row key of two parts, and what follows it, without an allocation.
+/// Returns `prefix + name` and the concatenation of `rest`, copied into a shared buffer to avoid an allocation.
 fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
     let mut both = carve(
@@ -294,7 +296,7 @@ fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
     (both.split_to(len), both)
 }
 
-/// The stored rows of a key except its head, with pending rows in their place. They are copies, since a slice would keep the
+/// Overlays uncommitted rows on a key's stored rows, omitting the head row. Rows are copied, because a slice would keep the
 /// store's block alive.
 fn lay_over(
     stored: impl Iterator<Item = Result<StoredRow, StoreError>>,

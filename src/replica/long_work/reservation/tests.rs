@@ -1,4 +1,4 @@
-//! Work on other keys at each moment of a reservation. The lock is free then, so one thread can do both.
+//! Tests commands on other keys at each stage of a reservation. The region's lock is free then, so one thread can run both.
 
 use std::cell::RefCell;
 use std::sync::mpsc::channel;
@@ -40,7 +40,7 @@ fn key_set(key: &str) -> KeySet {
     [Token::of(key.as_bytes())].into_iter().collect()
 }
 
-/// Runs a command that names `key`. `told` is called when its delta is.
+/// Runs a command that declares `key`. The last argument is called when the command's delta is replicated.
 fn command(
     replica: &Replica,
     key: &str,
@@ -89,7 +89,7 @@ fn is_reserved(replica: &Replica, key: &str) -> bool {
     holds(key) && !holds("another")
 }
 
-/// What changes a key in one of the ways that a region keeps account of.
+/// Returns a random change to `key`: adding or removing members, replacing the set, or setting a deadline.
 fn change(rng: &mut Rng, key: &str, most: u64) -> impl Fn(&mut Draft) -> Result<(), Fault> + use<> {
     let (key, kind) = (key.to_owned(), rng.below(8));
     let (first, deadline) = (rng.below(300), 1 + rng.below(9));
@@ -122,7 +122,7 @@ fn assert_same(one: &Replica, other: &Replica, seed: u64) {
 }
 
 #[test]
-fn work_beside_reservations_leaves_what_one_change_after_the_other_would() {
+fn writes_concurrent_with_a_key_reservation_match_serial_execution() {
     let mut evaluated_again = 0;
     for seed in 0..60 {
         let store = Arc::new(MemoryStore::new());
@@ -141,7 +141,7 @@ fn work_beside_reservations_leaves_what_one_change_after_the_other_would() {
         };
         for round in 0..10 {
             let key = ["large", "huge"][round % 2];
-            // The first one is so large that it is staged.
+            // Make one change large enough to be committed as a staged batch.
             let most = if (seed, round) == (0, 1) { 60_000 } else { 200 };
             let large = change(&mut rng.borrow_mut(), key, most);
             let mut runs = 0;
@@ -169,7 +169,7 @@ fn work_beside_reservations_leaves_what_one_change_after_the_other_would() {
 }
 
 #[test]
-fn a_long_delta_leaves_other_keys_to_others() {
+fn applying_a_large_delta_does_not_block_other_keys() {
     let (writer, store) = (new(1, usize::MAX), Arc::new(MemoryStore::new()));
     let replica = open(&store, 2, LONG_ROWS);
     let large = command(&writer, "large", |it| add(it, "large", 0..9_000), || ());
@@ -190,13 +190,13 @@ fn a_long_delta_leaves_other_keys_to_others() {
 }
 
 #[test]
-fn readers_of_a_reserved_key_or_of_the_whole_region_see_all_of_the_work() {
+fn readers_of_a_reserved_key_wait_and_see_the_complete_write() {
     let replica = new(1, LONG_ROWS);
     let (seen, all_seen) = channel();
     let readers: [fn(&Replica) -> usize; 3] = [
         |replica| members(replica, "large"),
         |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
-        // It names one key and reads another.
+        // This reader declares one key and reads another.
         |replica| {
             let demand = Demand {
                 keys: &|| key_set("a"),
@@ -224,11 +224,11 @@ fn readers_of_a_reserved_key_or_of_the_whole_region_see_all_of_the_work() {
 }
 
 #[test]
-fn long_work_that_needs_a_key_which_it_has_not_named_gets_all_keys() {
+fn long_command_that_uses_an_undeclared_key_reserves_all_keys() {
     let replica = new(1, LONG_ROWS);
     let both = |draft: &mut Draft| {
         add(draft, "large", 0..99)?;
-        // An error that is ignored must not let half of the command through.
+        // Ignoring the error must not commit half of the command.
         add(draft, "a", 0..2).or(Ok(()))
     };
     let holds_all = || assert!(replica.long_work().holds_whole(REGION));
@@ -240,7 +240,7 @@ fn long_work_that_needs_a_key_which_it_has_not_named_gets_all_keys() {
 }
 
 #[test]
-fn a_pull_learns_of_rows_that_came_under_a_reservation() {
+fn anti_entropy_rechecks_rows_that_arrived_during_a_key_reservation() {
     let (peer, replica) = (new(1, usize::MAX), new(2, LONG_ROWS));
     let large = command(&peer, "large", |it| add(it, "large", 0..99), || ());
     let snapshot = Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0);

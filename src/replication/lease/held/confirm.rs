@@ -1,13 +1,13 @@
 //! Confirms that a coordinator was not deposed, before it answers from its own rows.
 //!
-//! Authority alone proves nothing: a node that no peer can call keeps it for as long as it sends no write.
+//! A deposed node that peers cannot reach considers itself authoritative until it sends a write, so local state is no proof.
 
 use super::HeldLeases;
 use crate::base::id::{NodeId, Region, Term};
 
 impl HeldLeases {
-    /// The regions whose term is confirmed neither by leases nor by enough owners to meet every write quorum. A later term
-    /// that an owner names is adopted.
+    /// Returns the regions whose term is confirmed neither by leases nor by enough owners to intersect every write quorum. Adopts
+    /// any later term that an owner reports.
     pub(in crate::replication) async fn unconfirmed(&self, held: &[(Region, Term)]) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
             let others = self.terms.others_to_read(region, self.write_of(region));
@@ -22,14 +22,15 @@ impl HeldLeases {
         self.terms.outlived(&asked).await
     }
 
-    /// The regions that this node may not answer for as a whole. In a sloppy database the owners that can be reached will do.
+    /// Returns the regions for which this node's data may be stale. In a sloppy database, confirmation by the reachable owners is
+    /// enough.
     pub(in crate::replication) async fn doubtful(&self, held: &[(Region, Term)]) -> Vec<Region> {
         let mut doubtful = self.unconfirmed(held).await;
         doubtful.retain(|region| self.is_doubtful(*region, held));
         doubtful
     }
 
-    /// Whether an unconfirmed region is strict, or known to have a later term.
+    /// Returns whether an unconfirmed region must count as stale: its quorums are strict, or a later term is known.
     pub(in crate::replication) fn is_doubtful(
         &self,
         region: Region,
@@ -39,7 +40,7 @@ impl HeldLeases {
         self.core.quorums.is_strict(region.db) || !held.contains(&(region, latest))
     }
 
-    /// Whether this node has every acknowledged write that `peer` has as an owner of a region.
+    /// Returns whether this node has every acknowledged write that `peer` has as an owner of a region.
     pub(in crate::replication) async fn has_all_of(&self, peer: NodeId, region: Region) -> bool {
         let view = self.core.view.load_full();
         let Some(term) = self.terms.authoritative_in(&view, region) else {

@@ -1,5 +1,4 @@
-//! The asking side of a comparison by key ranges: asks a peer what [`Comparison`] wants to know, and merges what
-//! that answers.
+//! The requesting side of a range comparison: sends the queries of a [`Comparison`] to a peer, and merges the rows that differ.
 //!
 //! A comparison that a command waits for must not queue behind repairs, or writes to large collections time out after a
 //! failover.
@@ -10,11 +9,11 @@ use super::{Brought, SyncError, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::{Comparison, Next, Snapshot, rows_said};
+use crate::replica::{Comparison, Next, Snapshot, described_row_count};
 use crate::replication::repair::throttle::{Work, to_read};
 
 impl Syncs {
-    /// Merges what differs in all that is to be compared.
+    /// Runs `comparison` against a peer, and merges all differing rows.
     pub(super) async fn merge_key_ranges(
         &self,
         (peer, work): (NodeId, Work),
@@ -43,7 +42,7 @@ impl Syncs {
                 }
                 Next::Done => return Ok(changed),
             };
-            let read = to_read(rows_said(&key_ranges));
+            let read = to_read(described_row_count(&key_ranges));
             let request = Request::Sync(SyncRequest::Compare {
                 region,
                 key_ranges,

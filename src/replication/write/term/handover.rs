@@ -1,8 +1,8 @@
-//! Letting a former coordinator's writes end before its term does.
+//! Lets the previous coordinator finish its writes before a new term is claimed.
 //!
-//! A claim deposes every write that its replicas have not applied yet. Small writes are ahead of any answer that their
-//! coordinator gives. Large ones are fetched, so their coordinator is asked until it has none left. This only spares
-//! clients an UNKNOWN: nothing else depends on it.
+//! A claim deposes every write that replicas have not yet applied. Small writes arrive before any later response from their
+//! coordinator. Large writes are fetched separately, so the coordinator is polled until it has none left. This only avoids
+//! `UNKNOWN` replies; correctness does not depend on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::peer::{Request, Response, TermRequest};
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
 
 impl HeldTerms {
-    /// Notes such a write.
+    /// Registers a write whose data replicas must fetch.
     pub(in crate::replication) fn slow_write(self: &Arc<Self>, partition: Partition) -> SlowWrite {
         self.with(partition, |place| place.slow_writes += 1);
         SlowWrite(self.clone(), partition)
     }
 
-    /// Those of some partitions in which this node has such writes or may be evaluating one, with their latest terms.
+    /// Returns the partitions in which this node is replicating or may be evaluating a large write, with their latest terms.
     pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
-        // In this order, since a write is noted before its keys are released.
+        // Check the held keys first, since a write is registered before its keys are released.
         let has_some = |at: &&Partition| {
             self.core.replica.long_work().holds_in(**at)
                 || self.with(**at, |place| place.slow_writes) > Some(0)
@@ -36,8 +36,8 @@ impl HeldTerms {
         partitions.iter().filter(has_some).map(with_term).collect()
     }
 
-    /// Waits for the writes of each live node that is handing one of these partitions over, or was the coordinator of one
-    /// with large work under way. In other cases a takeover must not wait for a node that may be failing.
+    /// Waits for the writes of each live previous coordinator, if its partition is changing owners or has a large operation in
+    /// progress. In other cases a takeover must not wait for a node that may be failing.
     pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
@@ -68,7 +68,7 @@ impl HeldTerms {
     }
 }
 
-/// Progress in one region counts for all of its partition.
+/// Returns an arbitrary region of the partition, which suffices because progress is tracked per partition.
 fn any_region(partition: Partition) -> Region {
     Region {
         db: Db::OWN,

@@ -1,8 +1,8 @@
-//! Keeping a grant when its granter loses its disk, or gives way to another owner.
+//! Preserves a term's grants when a granting owner loses its disk or is replaced.
 //!
-//! A grant is a promise to acknowledge no write under an earlier term, and [`strict`](super::super::strict) removes values
-//! on the strength of it. So a node that comes to count as an owner first learns the terms that were granted in its place,
-//! and a term that is claimed while owners change must be granted on both sides.
+//! A grant is a promise to acknowledge no write under an earlier term, and [`strict`](super::super::strict) relies on it to
+//! remove values. So a new or recovering owner first learns the terms that its predecessor granted, and a term claimed during an
+//! ownership change needs grants from both old and new owners.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use crate::peer::{Request, Response, TermRequest};
 use crate::replication::quorum::to_meet_all;
 
 impl HeldTerms {
-    /// Stores the latest terms that `peer` knows. Says whether it told them, which an amnesiac does not; `None` without an answer.
+    /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
+    /// failure.
     pub async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
         let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
         let call = self
@@ -59,13 +60,13 @@ impl HeldTerms {
         })
     }
 
-    /// Whether this node and `granted` meet every write quorum of the pending owners of a partition, if it has any.
+    /// Returns whether this node and `granted` intersect every write quorum of the partition's pending owners, if any.
     pub fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let has_granted =
             |id: &&NodeId| granted.contains(id) || **id == view.me && view.counts(view.me);
         let is_bound = |(region, write)| {
-            // A member that was removed acknowledges nothing.
+            // Ignore removed members, which cannot acknowledge writes.
             let pending = view.pending_owners(region).iter();
             let present = pending.filter(|id| view.nodes.contains_key(id));
             present.clone().filter(has_granted).count() >= to_meet_all(present.count(), write)

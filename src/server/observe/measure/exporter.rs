@@ -1,4 +1,4 @@
-//! What redis_exporter would show of this node: INFO's own facts, under its names.
+//! Exposes the fields of `INFO` under redis_exporter's metric names.
 
 use crate::base::id::Db;
 use crate::base::version::redis_version;
@@ -8,7 +8,7 @@ use crate::metrics::redis as r;
 use crate::ring::slot::SLOTS;
 use crate::server::Server;
 
-/// Puts all of it on the page.
+/// Adds all redis_exporter-compatible metrics to the page.
 pub fn show(server: &Server, page: &mut MetricsPage) {
     let facts = super::super::facts::of(server);
     identity(server, &facts, page);
@@ -99,7 +99,8 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut MetricsPage) {
     );
 }
 
-/// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
+/// Adds the key counts, always including database 0 as redis_exporter does. Dashboards sum over nodes, so each node counts only
+/// the keys that it coordinates.
 fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut MetricsPage) {
     let mut keyspace = server.sampler.coordinated_keyspace();
     keyspace.entry(Db(0)).or_default();
@@ -117,7 +118,7 @@ fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
     page.set(&r::LAST_SAVE_STATUS, persistence.writable);
 }
 
-/// Slots as any node serves them, whichever mode its clients use.
+/// Adds the slot coverage metrics, whether or not cluster mode is enabled.
 fn cluster(server: &Server, page: &mut MetricsPage) {
     let view = server.node().coordinator.view.load_full();
     let partitions = view.ring.partitions();
@@ -143,7 +144,7 @@ mod tests {
     use crate::server::testing::{run, server};
 
     #[test]
-    fn what_dashboards_for_redis_ask_for_is_there_unless_it_is_not_wanted() {
+    fn redis_exporter_metrics_are_present_unless_disabled() {
         let server = server();
         for command in ["set k 1 ex 100", "get k", "get none", "lcs"] {
             run(&server, command);

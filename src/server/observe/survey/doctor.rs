@@ -1,5 +1,4 @@
-//! `redynamo doctor`: looks at everything that usually goes wrong, and says what to do. Every check is a function over a
-//! survey.
+//! `redynamo doctor`: checks for common problems and gives advice. Each check is a function of the nodes' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,19 +29,16 @@ const OWN_FILES: f64 = 512.0;
 /// The default of `max-clock-skew-ms`, for a node that does not show its settings.
 const USUAL_SKEW_MS: u64 = 500;
 
-/// How bad something is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Grade {
-    /// As it should be.
     Good,
-    /// It will hurt some day.
+    /// A warning: this may cause a problem later.
     Doubtful,
-    /// It hurts now.
+    /// A problem that affects the cluster now.
     Bad,
 }
 
 impl Grade {
-    /// In a word.
     pub fn word(self) -> &'static str {
         match self {
             Grade::Good => "ok",
@@ -52,12 +48,10 @@ impl Grade {
     }
 }
 
-/// What a check has found.
+/// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad it is.
     pub grade: Grade,
-    /// What it is.
     pub what: String,
     /// What to do; empty if nothing is to be done.
     pub advice: String,
@@ -100,7 +94,7 @@ const CHECKS: [(Check, &str); 17] = [
     ),
 ];
 
-/// What is wrong, and what is not.
+/// Runs all checks, and returns their results, including those that pass.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
     let checked = if survey.answered().count() < survey.nodes.len() {
         "the nodes that answer"
@@ -120,7 +114,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     CHECKS.iter().flat_map(run_check).collect()
 }
 
-/// The report.
+/// Formats the findings as text.
 pub fn text(findings: &[Finding]) -> String {
     findings
         .iter()
@@ -220,7 +214,7 @@ fn quorums(survey: &Survey) -> Vec<Finding> {
     survey.answered().filter_map(finding).collect()
 }
 
-/// What to look for in a node's report, what that says of the node, and the advice.
+/// A condition on a node's report, the message if it holds, and the advice.
 type Symptom = (fn(&Own) -> bool, &'static str, &'static str);
 
 fn warnings(survey: &Survey, symptoms: &[Symptom]) -> Vec<Finding> {
@@ -248,7 +242,7 @@ fn backups(survey: &Survey) -> Vec<Finding> {
     warnings(survey, &SYMPTOMS)
 }
 
-/// The limits are those of the alerts.
+/// Checks for signs of overload, with the same thresholds as the Prometheus alerts.
 fn strain(survey: &Survey) -> Vec<Finding> {
     const SYMPTOMS: [Symptom; 5] = [
         (
@@ -347,7 +341,7 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
     }
 }
 
-/// Such a script is correct, so this is only advice.
+/// Reports frequent scripts whose keys span coordinators. They are correct but slower, so this is only advice.
 fn scripts(survey: &Survey) -> Vec<Finding> {
     const BUSY: u64 = 100;
     let finding = |(node, own): (&SurveyedNode, &Own)| {
@@ -546,7 +540,7 @@ pub(crate) mod tests {
     use super::*;
     use std::time::Instant;
 
-    /// Three nodes that are well.
+    /// Returns the reports of three healthy nodes.
     pub fn cluster() -> Survey {
         let names = ["node-1", "node-2", "node-3"];
         let pairs = |text: &str| {
@@ -601,14 +595,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_well_passes_every_check() {
+    fn a_healthy_cluster_passes_every_check() {
         assert_eq!(wrong(&cluster()), Vec::<String>::new());
         assert_eq!(findings(&cluster()).len(), CHECKS.len());
         assert!(text(&findings(&cluster())).starts_with("ok    all nodes answer\n"));
     }
 
     #[test]
-    fn every_check_finds_what_it_is_there_for() {
+    fn doctor_reports_each_injected_problem() {
         type Fault = fn(&mut Survey);
         fn own(survey: &mut Survey) -> &mut Own {
             survey.nodes[1].own.as_mut().unwrap()

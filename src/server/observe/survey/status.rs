@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use super::doctor::{Grade, findings};
 use super::{NoReport, Own, Survey, SurveyedNode};
 
-/// A title, and what stands below it.
+/// A column's title, and the function that formats its cells.
 type Column = (&'static str, fn(&SurveyedNode, &Own) -> String);
 
-/// What is shown of each node.
+/// The columns of the node table.
 pub const COLUMNS: [Column; 11] = [
     ("STATE", |_, own| state(own).to_owned()),
     ("ZONE", |node, _| node.zone.clone()),
@@ -26,7 +26,7 @@ pub const COLUMNS: [Column; 11] = [
     }),
     ("DATA", |_, own| bytes(own.number("storage_disk_bytes"))),
     ("DISK FREE", |_, own| {
-        // A node that has just started has not looked at its disk yet.
+        // A node that has just started has not measured its disk yet.
         let size = own.number("disk_size_bytes");
         if size > 0.0 {
             share(own.number("disk_free_bytes") / size)
@@ -41,7 +41,7 @@ pub const COLUMNS: [Column; 11] = [
     ("VERSION", |_, own| own.version().to_owned()),
 ];
 
-/// How a node is, in a word or two.
+/// Returns a short label for the node's state.
 fn state(own: &Own) -> &'static str {
     if !own.text("writes_refused").is_empty() {
         "read only"
@@ -56,7 +56,7 @@ fn state(own: &Own) -> &'static str {
     }
 }
 
-/// The state of any member: its own word, or what the asked node believes of it.
+/// Returns the state that a member reports, or else the queried node's view of it.
 fn state_of(node: &SurveyedNode) -> &str {
     match &node.own {
         Ok(own) => state(own),
@@ -65,7 +65,7 @@ fn state_of(node: &SurveyedNode) -> &str {
     }
 }
 
-/// One line for a node, by columns; of one that does not answer what is believed of it.
+/// Returns a node's table row. An unreachable node shows only its state, zone and weight.
 pub fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
@@ -83,7 +83,7 @@ pub fn line(node: &SurveyedNode) -> Vec<String> {
     }
 }
 
-/// What the cluster holds, in a line.
+/// Summarizes the layout and key counts in one line.
 pub fn contents(survey: &Survey) -> String {
     let own = |name: &str| {
         survey
@@ -118,7 +118,7 @@ pub fn contents(survey: &Survey) -> String {
     )
 }
 
-/// Keys of all databases.
+/// Returns the number of keys in all databases.
 pub(super) fn keys(own: &Own) -> u64 {
     let databases = own.info.iter().filter(|(name, _)| {
         name.strip_prefix("db")
@@ -135,7 +135,7 @@ pub(super) fn keys(own: &Own) -> u64 {
     counts.sum()
 }
 
-/// The screen.
+/// Formats the output of `redynamo status`.
 pub fn text(survey: &Survey) -> String {
     let mut rows = vec![
         std::iter::once("NODE".to_owned())
@@ -191,7 +191,7 @@ pub fn to_json(survey: &Survey) -> Value {
     })
 }
 
-/// Rows in columns as wide as they need to be.
+/// Formats rows as a table with aligned columns.
 pub fn table(rows: &[Vec<String>]) -> String {
     let width = |at: usize| {
         rows.iter()
@@ -213,12 +213,12 @@ pub fn table(rows: &[Vec<String>]) -> String {
     out
 }
 
-/// A part in percent.
+/// Formats a fraction as a percentage.
 pub fn share(part: f64) -> String {
     format!("{:.0} %", part * 100.0)
 }
 
-/// A time in seconds, in the unit that one can read.
+/// Formats a duration in a human-readable unit.
 pub fn duration(seconds: f64) -> String {
     match seconds {
         0.0 => "-".to_owned(),
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_one_table_with_what_is_wrong_below() {
+    fn status_shows_a_node_table_followed_by_problems() {
         let mut survey = cluster();
         let shown = text(&survey);
         assert!(
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_times_have_units_that_one_can_read() {
+    fn sizes_and_durations_use_human_readable_units() {
         assert_eq!(
             [0.0, 1023.0, 1024.0, 3e9].map(bytes),
             ["0 B", "1023 B", "1 KB", "3 GB"]

@@ -4,7 +4,7 @@ use super::{Own, Survey};
 use crate::replication::availability::{Availability, KeyShare};
 
 impl Own {
-    /// What the node's clients get. A node of 0.2.0 does not say.
+    /// Returns the availability that the node reports; `None` for a 0.2.0 node.
     pub fn availability(&self) -> Option<Availability> {
         Some(Availability {
             serves: self.text("not_serving").is_empty(),
@@ -17,7 +17,7 @@ impl Own {
 }
 
 impl Survey {
-    /// What clients get at the nodes that serve most keys, by the most cautious of them, and how many nodes serve fewer.
+    /// Returns the most pessimistic report among the nodes that serve the most keys, and the number of nodes that serve fewer.
     pub fn availability(&self) -> Option<(Availability, usize)> {
         let all = || self.answered().filter_map(|(_, own)| own.availability());
         let keys = |it: &Availability| (it.writable, it.readable);
@@ -36,7 +36,7 @@ impl Survey {
         format!("{name}: {answered} of {nodes} nodes answer")
     }
 
-    /// The first line.
+    /// Returns the summary line of `status` and `doctor`.
     pub fn verdict(&self) -> String {
         let begin = self.attendance();
         let Some((available, worse)) = self.availability() else {

@@ -23,7 +23,7 @@ use crate::base::timeouts::storage::{S3_CONNECT_TIMEOUT, S3_IDLE_TIMEOUT};
 use crate::config::{BucketConfig, Proxies};
 use crate::tls;
 
-/// A client for the server at `url`. `timeout` limits each request.
+/// Creates an HTTP client for the server at `url`. `timeout` limits each request.
 pub(super) fn for_server(
     url: &str,
     config: &BucketConfig,

@@ -92,7 +92,7 @@ impl Role {
         let issued = match cached.take() {
             None => self.fetch().map_err(|why| self.failure(why))?,
             Some(issued) if Instant::now() < issued.renew_at => issued,
-            // The bucket decides whether the old credentials are still valid.
+            // If renewal fails, keep using the old credentials, which may still be valid.
             Some(old) => self.fetch().unwrap_or_else(|_| Issued {
                 renew_at: Instant::now() + CREDENTIAL_RENEWAL_PAUSE,
                 ..old

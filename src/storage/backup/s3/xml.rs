@@ -3,14 +3,14 @@
 use percent_encoding::percent_decode_str;
 use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 
-/// What lies directly below a prefix.
+/// The keys and prefixes directly below a prefix.
 #[derive(Default)]
 pub struct BucketListing {
     pub keys: Vec<String>,
     pub prefixes: Vec<String>,
 }
 
-/// One page of a listing, and the token of the next page if there is one.
+/// Parses one page of a listing and its continuation token, if any.
 pub(super) fn page(body: &[u8]) -> Option<(BucketListing, Option<String>)> {
     let (mut page, mut token) = (BucketListing::default(), None);
     let (mut is_listing, mut is_encoded, mut is_truncated) = (false, false, None);
@@ -38,7 +38,7 @@ pub(super) fn page(body: &[u8]) -> Option<(BucketListing, Option<String>)> {
     }
 }
 
-/// The text of the element with this name, at any depth.
+/// Returns the text of the element with this name, at any depth.
 pub(super) fn text(body: &[u8], name: &str) -> Option<String> {
     let mut found = None;
     each_element(body, |path, text| {

@@ -1,9 +1,9 @@
-//! A file system that promises no more than POSIX does.
+//! A model of a file system that gives only POSIX's durability guarantees.
 //!
-//! - A file's bytes and length are safe once the file is synced, and a name once its directory is.
-//! - Of what is not safe, a power cut keeps any part: each sector, and each change of a directory, by itself. A file may end
-//!   anywhere between its old and its new length. A sector and a renaming are atomic.
-//! - A sync that fails leaves the bytes readable, and no later sync writes them, as on Linux.
+//! - A file's contents and length are durable once the file is synced, and its name once its directory is synced.
+//! - A power cut keeps any subset of the unsynced sectors and directory changes. A file may have any length between its old and
+//!   its new one. Sector writes and renames are atomic.
+//! - After a failed sync the data stays readable, but no later sync writes it, as on Linux.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,19 +14,19 @@ use super::trace::{Call, Name};
 use crate::base::rng::Rng;
 
 const SECTOR: usize = 512;
-/// Only fjall's unused log is longer than this, and it is all zeros.
+/// The largest file whose contents are loaded. Only fjall's unused journal is larger, and it is all zeros.
 const MOST_BYTES: u64 = 1 << 20;
 
 /// An index into [`ModelDisk::nodes`].
 type Inode = usize;
 type Names = BTreeMap<String, Inode>;
-/// Names that are set or removed together.
+/// Directory entries that are set or removed atomically.
 type NameChange = Vec<(String, Option<Inode>)>;
 
-/// The files below a directory, as a process sees them and as the disk has them.
+/// A directory tree, with both its visible and its durable state.
 pub(super) struct ModelDisk {
     root: PathBuf,
-    /// The root comes first.
+    /// All files and directories. Index 0 is the root.
     nodes: Vec<Node>,
     open: BTreeMap<u64, Descriptor>,
 }
@@ -43,7 +43,7 @@ struct Descriptor {
     is_deleted: bool,
 }
 
-/// Bytes, and zeros behind them up to a length.
+/// File contents: `bytes`, padded with zeros to `len`.
 #[derive(Clone, Default)]
 struct Content {
     bytes: Vec<u8>,
@@ -55,7 +55,7 @@ struct ModelFile {
     seen: Content,
     safe: Content,
     dirty: BTreeSet<usize>,
-    /// The least length since the last sync.
+    /// The file's minimum length since the last sync.
     shortest: usize,
 }
 
@@ -103,7 +103,7 @@ impl ModelFile {
         self.shortest = self.shortest.min(len);
     }
 
-    /// What the disk has if each change has reached it with this `chance`.
+    /// Returns the contents after a power cut in which each unsynced change survives with probability `chance`.
     fn on_disk(&self, chance: f64, rng: &mut Rng) -> Content {
         let mut content = self.safe.clone();
         if rng.chance(chance) {
@@ -159,7 +159,7 @@ fn rename(names: &mut Names, change: &NameChange) {
 }
 
 impl ModelDisk {
-    /// What is below `root`, all of it safe.
+    /// Loads the tree below `root` and treats all of it as synced.
     pub fn of(root: &Path) -> ModelDisk {
         let mut disk = ModelDisk {
             root: root.to_owned(),
@@ -189,12 +189,12 @@ impl ModelDisk {
         dir
     }
 
-    /// Says whether the call has changed anything below the root.
+    /// Applies a system call. Returns whether it changed anything below the root.
     pub fn apply(&mut self, call: &Call) -> bool {
         self.try_apply(call).unwrap_or(false)
     }
 
-    /// None for a call that concerns other files.
+    /// Like `apply`, but returns `None` for a call on files outside the root.
     fn try_apply(&mut self, call: &Call) -> Option<bool> {
         match call {
             Call::Open {
@@ -267,7 +267,7 @@ impl ModelDisk {
         self.nodes.len() - 1
     }
 
-    /// A directory, and the rest of the path from there.
+    /// Resolves a name to a starting directory and a path relative to it.
     fn below_root<'a>(&self, Name(fd, path): &'a Name) -> Option<(Inode, &'a Path)> {
         match Path::new(path).strip_prefix(&self.root) {
             Ok(rest) => Some((0, rest)),
@@ -282,7 +282,7 @@ impl ModelDisk {
         })
     }
 
-    /// The directory that holds a name, and the name in it.
+    /// Resolves a path to its parent directory and file name.
     fn place(&mut self, name: &Name) -> Option<(Inode, String)> {
         let (from, path) = self.below_root(name)?;
         let dir = self.find(from, path.parent()?)?;
@@ -308,24 +308,24 @@ impl ModelDisk {
         self.open.get(&fd).map_or("", |descriptor| &descriptor.path)
     }
 
-    /// A file that has no name any more and still takes room.
+    /// Returns a deleted file that is still open and thus occupies disk space.
     pub fn deleted_but_open(&self) -> Option<&str> {
         let held = self.open.values().find(|descriptor| descriptor.is_deleted);
         held.map(|descriptor| descriptor.path.as_str())
     }
 
-    /// The process has ended.
+    /// Closes all descriptors, as at process exit.
     pub fn close_all(&mut self) {
         self.open.clear();
     }
 
-    /// Makes the directory `to` as a power cut may leave the root now.
+    /// Writes to the directory `to` a random state that a power cut could leave.
     pub fn write_after_a_power_cut(&self, to: &Path, rng: &mut Rng) {
         let mut chance = || *rng.pick(&[0.0, 0.5, 0.9, 1.0]).unwrap();
         self.write_out(0, to, (chance(), chance()), rng);
     }
 
-    /// `chances` are those of names and of bytes to have reached the disk.
+    /// Writes out a subtree. `chances` are the probabilities that unsynced directory entries and file data survive.
     fn write_out(&self, inode: Inode, to: &Path, chances: (f64, f64), rng: &mut Rng) {
         match &self.nodes[inode] {
             Node::File(file) => {
@@ -336,7 +336,7 @@ impl ModelDisk {
             }
             Node::Dir(dir) => {
                 fs::create_dir(to).unwrap();
-                // Some names are random. The order of creation is the same in every run of a seed.
+                // Sort by creation order to stay deterministic, since some file names are random.
                 let mut names = Vec::from_iter(dir.on_disk(chances.0, rng));
                 names.sort_by_key(|(_, inode)| *inode);
                 for (name, inode) in names {
@@ -346,7 +346,7 @@ impl ModelDisk {
         }
     }
 
-    /// Compares what the model says that a process sees with the real directory.
+    /// Asserts that the model's visible state matches the real directory.
     pub fn assert_is_like(&self, root: &Path) {
         self.compare(0, root);
     }

@@ -1,4 +1,4 @@
-//! Runs the workload in a child below strace, with a fault, and reads the record of its system calls.
+//! Runs the workload in a child process under strace, injects a fault, and parses the recorded system calls.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,14 +9,15 @@ use super::CHILD;
 use super::workload::{Note, Plan};
 use crate::base::rng::Rng;
 
-/// The calls that are recorded. Those with a question mark do not exist on all processors.
+/// The system calls to record. A question mark denotes a call that some architectures lack.
 const RECORDED: &str = "?open,openat,close,lseek,write,pwrite64,ftruncate,fsync,fdatasync,?rename,?renameat,renameat2,\
     ?unlink,unlinkat,?rmdir,?mkdir,mkdirat,?readlink,readlinkat";
 
-/// So many opens and writes never fail. A fault applies to each thread, and the test harness must get through its own.
+/// The number of initial opens and writes that never fail. Faults apply to every thread, and the test harness's own calls must
+/// succeed.
 pub(super) const SPARED_CALLS: u64 = 20;
 
-/// A system call that has succeeded, but for `Failed`.
+/// A recorded system call. All variants except `Failed` succeeded.
 #[derive(Debug)]
 pub(super) enum Call {
     Open {
@@ -27,14 +28,14 @@ pub(super) enum Call {
     },
     Close(u64),
     Seek(u64, usize),
-    /// At a position, or at that of the descriptor.
+    /// A write: descriptor, offset (`None` for the current position) and data.
     Write(u64, Option<usize>, Vec<u8>),
     Truncate(u64, usize),
     Sync(u64),
     Rename(Name, Name),
     Remove(Name),
     MakeDir(Name),
-    /// A call that was made to fail; with its descriptor if it was a sync.
+    /// A call with an injected failure. `sync_of` is its descriptor if it was a sync.
     Failed {
         sync_of: Option<u64>,
     },
@@ -45,7 +46,7 @@ pub(super) enum Call {
 #[derive(Debug)]
 pub(super) struct Name(pub Option<u64>, pub String);
 
-/// The calls of one process.
+/// The recorded system calls of one process.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     pub calls: Vec<Call>,
@@ -53,12 +54,12 @@ pub(super) struct Record {
     counts: BTreeMap<String, u64>,
 }
 
-/// An injection, in strace's syntax.
+/// A fault injection expression in strace's syntax.
 #[derive(Debug)]
 pub(super) struct Fault(String);
 
 impl Fault {
-    /// A fault, or none, for a process that makes about as many calls as the `last` one.
+    /// Picks a random fault, or none, assuming that the process makes about as many calls as `last`.
     pub fn draw(rng: &mut Rng, last: &Record) -> Option<Fault> {
         let (calls, effect, times) = match rng.below(10) {
             0 => return None,
@@ -77,7 +78,7 @@ impl Fault {
         } else {
             0
         };
-        // The first process has its fault early, while the directory is made or migrated.
+        // Fail the first process early, while it creates or migrates the directory.
         let first = spared + 1 + rng.below(count.map_or(100, |count| count.saturating_sub(spared)));
         let until = first + times - 1;
         Some(Fault(format!(
@@ -91,7 +92,7 @@ impl Fault {
 }
 
 impl Record {
-    /// Runs a child to its end. The record is kept in `file` meanwhile.
+    /// Runs a child process to completion and parses its strace output, which is written to `file`.
     pub fn of_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> Record {
         let mut strace = Command::new("strace");
         strace.args([
@@ -106,7 +107,7 @@ impl Record {
         ]);
         strace.arg(file).args(["-e", &format!("trace={RECORDED}")]);
         if !fault.is_some_and(Fault::kills) {
-            // Stops the child only for recorded calls, but cannot inject a signal.
+            // seccomp-bpf stops the child only for traced calls, but does not support signal injection.
             strace.arg("--seccomp-bpf");
         }
         strace.args(fault.iter().flat_map(|fault| ["-e", &fault.0]));
@@ -116,7 +117,7 @@ impl Record {
         strace.stdout(Stdio::null()).status().expect("strace runs");
         let mut record = Record::default();
         let text = fs::read_to_string(file).unwrap();
-        // Faults are counted for each thread. The one that runs the workload is the one that makes notes.
+        // strace counts calls per thread, so keep only the workload thread, which is identified by its progress notes.
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let noted = lines
             .clone()
@@ -131,12 +132,12 @@ impl Record {
     }
 }
 
-/// Reads `name(arguments) = result`. No call if it has failed by itself or has not ended.
+/// Parses a line of the form `name(arguments) = result`. Yields no `Call` if it is unfinished or failed without injection.
 fn parse(line: &str) -> Option<(&str, Option<Call>)> {
     let (call, result) = line.trim_start().rsplit_once(" = ")?;
     let (name, arguments) = call.trim_end().strip_suffix(')')?.split_once('(')?;
     let mut arguments: Vec<&str> = arguments.split(", ").collect();
-    // Brings the older calls into the form of those that take directories.
+    // Normalize legacy calls to the arguments of their `*at` variants.
     match name {
         "open" | "unlink" | "rmdir" | "mkdir" | "readlink" => arguments.insert(0, "AT_FDCWD"),
         "rename" => arguments = vec!["AT_FDCWD", arguments[0], "AT_FDCWD", arguments[1]],
@@ -173,7 +174,7 @@ fn parse(line: &str) -> Option<(&str, Option<Call>)> {
     Some((name, call))
 }
 
-/// The bytes of `"\x01\x02"`.
+/// Decodes a quoted, hex-escaped string such as `"\x01\x02"`.
 fn unhex(quoted: &str) -> Vec<u8> {
     let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
     let bytes = quoted.as_bytes()[1..].chunks_exact(4);

@@ -1,8 +1,7 @@
-//! What the child does with the store, and what the store must hold after any number of commits.
+//! The child process's workload, and the expected contents of the store after any number of commits.
 //!
-//! A commit follows from the seed and its number. The work of the store's threads is done in steps between the commits, so that
-//! a seed makes the same calls every time. After an error the store is used a little longer, as other threads would, and then
-//! opened again, as a node does.
+//! Each commit is derived from the seed and its number. Background work runs inline between commits, so a seed always makes the
+//! same system calls. After an error, the store is used a little longer, as other threads would use it, and is then reopened.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +21,7 @@ use crate::storage::{Batch, Change, DiskOptions, DiskStore, Durability, Space, S
 const PLAN: &str = "REDYNAMO_CRASH_PLAN";
 const NOTE: &str = "redynamo-note ";
 
-/// The kinds of steps, and how often each is taken.
+/// The workload operations and their relative frequencies.
 pub const STEPS: [(&str, usize); 8] = [
     ("commit", 36),
     ("sync", 2),
@@ -38,26 +37,26 @@ const STEPS_OF_A_PROCESS: u64 = 66;
 const OPTIONS: DiskOptions = DiskOptions {
     cache_bytes: 1 << 20,
     segment_bytes: 3_000,
-    // No thread would end a wait.
+    // Never block writes: no flush thread is running to unblock them.
     segments_waiting: usize::MAX,
     table_bytes: 1_000,
     compress: true,
 };
-/// Makes a step of a move 8 KB.
+/// A disk size at which copying compaction writes 8 KB at a time.
 const ROOM: DiskCapacity = DiskCapacity {
     free: 1 << 30,
     size: 512 << 10,
 };
 
-/// The row of the space `node` that holds the number of the last commit.
+/// The key in the `node` keyspace that holds the number of the last commit.
 const COUNT: &[u8] = b"count";
-/// Every so many commits replace the blob.
+/// The number of commits between replacements of the blob.
 const BLOB_EVERY: u64 = 6;
 const BLOB_BYTES: usize = 9_000;
-/// Commits that use only what format 2 has.
+/// The number of initial commits that use only features of format 2.
 const FORMER_COMMITS: u64 = 4;
 
-/// What one child is to do.
+/// The parameters of one child process.
 pub(super) struct Plan {
     pub dir: PathBuf,
     pub seed: u64,
@@ -66,7 +65,7 @@ pub(super) struct Plan {
     pub flushes_without_sync: bool,
 }
 
-/// What the child says between its system calls. Numbers are those of commits.
+/// A progress report that the child emits between system calls. The numbers identify commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Note {
     Step(String),
@@ -81,7 +80,7 @@ pub(super) enum Note {
     Done,
 }
 
-/// Why the workload cannot go on with an open store.
+/// A workload failure: an error from the store, or wrong data.
 enum Trouble {
     Error(String),
     Wrong(String),
@@ -115,7 +114,7 @@ impl Plan {
 }
 
 impl Note {
-    /// Puts the note into the record, as the path of a call that changes nothing and is never made to fail.
+    /// Emits the note into the strace output as the path of a `readlink` call, which has no effect and gets no injected faults.
     fn say(&self) {
         let _ = fs::read_link(format!("{NOTE}{self:?}"));
     }
@@ -173,7 +172,7 @@ fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
     rows
 }
 
-/// The blob that is in use after so many commits; 0 is none.
+/// Returns the id of the blob in use after `commits` commits, or 0 if there is none.
 fn blob_after(commits: u64) -> u64 {
     commits - commits % BLOB_EVERY
 }
@@ -182,7 +181,7 @@ fn number(raw: Bytes) -> u64 {
     u64::from_be_bytes(raw[..].try_into().unwrap())
 }
 
-/// Returns how many commits the store holds, if it holds exactly those.
+/// Checks that the store holds exactly a prefix of the commits, and returns its length.
 fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
     let commits = store.get(Space::Node, COUNT)?.map_or(0, number);
     let mut rows = BTreeMap::new();
@@ -208,7 +207,8 @@ fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
     Ok(commits)
 }
 
-/// Opens a directory after a power cut, and flushes its log if asked to. Returns how many commits it holds, and its mark.
+/// Opens and verifies a directory after a power cut, optionally flushing its WAL. Returns the commit count and the `MARK` file's
+/// value.
 pub fn recover(
     dir: &Path,
     seed: u64,
@@ -229,14 +229,14 @@ pub fn recover(
     recover().map_err(|(Trouble::Error(what) | Trouble::Wrong(what))| what)
 }
 
-/// Says whether there was a segment to flush.
+/// Flushes the oldest sealed segment. Returns false if there is none.
 fn flush(store: &DiskStore) -> Result<bool, String> {
     let oldest = store.shared.rows.read().sealed.first().cloned();
     store.shared.flush_one(oldest.as_deref())?;
     Ok(oldest.is_some())
 }
 
-/// The planted bug.
+/// Planted bug: flushes a WAL segment without syncing it first.
 fn flush_without_sync(store: &DiskStore) -> Result<(), Trouble> {
     let shared = &store.shared;
     let oldest = shared.rows.read().sealed.first().cloned();
@@ -248,7 +248,7 @@ fn flush_without_sync(store: &DiskStore) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Makes a directory of format 2, with commits in its tables and in its log. Returns how many.
+/// Creates a format 2 directory with commits in both its tables and its WAL. Returns the number of commits.
 pub fn make_format_2(dir: &Path, seed: u64) -> u64 {
     let (_db, trees) = make_former_database(&dir.join("rows"), &Space::ALL[..4]);
     for ((space, key), value) in rows_after(seed, FORMER_COMMITS / 2) {
@@ -270,9 +270,9 @@ pub fn make_format_2(dir: &Path, seed: u64) -> u64 {
     FORMER_COMMITS
 }
 
-/// The child's whole life.
+/// Runs the workload in the child process.
 pub(super) fn run(plan: &Plan) {
-    // From here on any call may fail.
+    // Use up the calls that are exempt from fault injection, so that any later call may fail.
     (0..SPARED_CALLS).for_each(|_| fs::write("/dev/null", "-").unwrap());
     let mut rng = Rng::new((plan.seed << 8) | plan.process);
     let steps = STEPS.map(|(step, times)| vec![step; times]).concat();
@@ -312,7 +312,7 @@ struct Session<'a> {
     plan: &'a Plan,
     store: DiskStore,
     commits: u64,
-    /// The last blob that a commit may name.
+    /// The id of the newest blob that a commit may refer to.
     named_blob: u64,
 }
 
@@ -385,7 +385,7 @@ impl Session<'_> {
         }
     }
 
-    /// Also deletes the blobs that no power cut can bring back into use.
+    /// Reports that all commits are synced, and deletes the blobs that recovery cannot need any more.
     fn note_synced(&self) -> Result<(), Trouble> {
         Note::Synced(self.commits).say();
         let blobs = self.store.blobs();

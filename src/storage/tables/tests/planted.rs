@@ -1,19 +1,19 @@
-//! Seeded histories on a disk with little room, and the bugs of 0.2.0 that they must find. These take more flushes and
-//! bytes than `disk/crashes` can record.
+//! Seeded workloads under low disk space, which must detect reintroduced bugs of 0.2.0. They need more flushes and data than
+//! `disk/crashes` can record.
 
 use super::*;
 use crate::storage::tables::moving::second_name;
 
-/// A bug that a history must find.
+/// A deliberate bug that a workload must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Plant {
-    /// Flushes go on however many runs are unmerged.
+    /// Flushes ignore the limit on unmerged runs.
     FlushWithoutBound,
-    /// Moved rows are written by the former policy, which leaves them uncompressed.
+    /// Copying compaction uses the 0.2 policy, which writes rows uncompressed.
     MoveUnpacks,
 }
 
-/// Flushes while there is no room to merge. fjall must be able to open what is left, without the mending of old lists.
+/// Flushes repeatedly with no disk space for merges. fjall must be able to open the result without manifest repair.
 fn flush_without_room(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
     let (dir, tables) = open(tmp.path());
@@ -36,7 +36,7 @@ fn flush_without_room(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     (rows == model).then_some(()).ok_or("rows differ".into())
 }
 
-/// Deletes a random share of compressed rows. That must take little room, and free some.
+/// Deletes a random share of compressed rows, and checks that compaction frees disk space while using little extra.
 fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
     let (_dir, tables) = with_documents(tmp.path());
@@ -70,11 +70,11 @@ fn assert_found(history: fn(u64, Option<Plant>) -> Result<(), String>, plant: Pl
 }
 
 #[test]
-fn flushes_without_a_bound_are_found_to_leave_tables_that_do_not_open() {
+fn planted_bug_of_unbounded_level_0_runs_is_detected() {
     assert_found(flush_without_room, Plant::FlushWithoutBound, 1);
 }
 
 #[test]
-fn a_move_that_unpacks_rows_is_found_to_fill_the_disk() {
+fn planted_bug_of_uncompressed_compaction_output_is_detected() {
     assert_found(delete_a_share, Plant::MoveUnpacks, 2);
 }
