@@ -82,7 +82,7 @@ fn check(settings: &Settings) -> ExitCode {
         .iter()
         .chain(&settings.config().doubts)
         .for_each(print_line);
-    print_line("The configuration is sound");
+    print_line("The configuration is valid");
     ExitCode::SUCCESS
 }
 

@@ -20,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: It is paused, hangs, has far too much to do, or its machine cannot be reached.
+          description: The node is paused, hung or overloaded, or its machine cannot be reached.
           runbook_url: http://localhost:9090/user/RedynamoNodeSilent.md
 
       - alert: RedynamoNetworkCut
@@ -31,7 +31,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Other nodes do not reach {{ $labels.node }}, which runs
-          description: The network between nodes is cut, in one direction at least. Both sides take writes; what they write apart is kept as siblings.
+          description: The network between nodes is cut, in one direction at least. Both sides accept writes; conflicting writes are kept as siblings.
           runbook_url: http://localhost:9090/user/RedynamoNetworkCut.md
 
       - alert: RedynamoQuorumAtRisk
@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions of {{ $labels.instance }} have fewer owners than a write needs"
-          description: Strict writes to them are refused, others rest on stand-ins. Another loss may take away the last copy.
+          description: Strict writes to these partitions are refused, and other writes use stand-in nodes. Another failure may lose the last copy.
           runbook_url: http://localhost:9090/user/RedynamoQuorumAtRisk.md
 
       - alert: RedynamoStoreFailed
@@ -69,7 +69,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize1024 }}B are left on the disk of {{ $labels.instance }}"
-          description: With less than disk-free-min the node leaves the quorums and takes in deletions only.
+          description: Below disk-free-min the node is excluded from quorums and accepts only deletions.
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
       - alert: RedynamoDiskFillingUp
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.instance }} will be full within a day
-          description: If it goes on as in the last hour.
+          description: The forecast is based on disk usage growth in the last hour.
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
       - alert: RedynamoClockSkew
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.node }} is off
-          description: It differs from the clocks of most other nodes by more than max-clock-skew-ms. Its stamps are rejected, or keys end too early or too late there.
+          description: It differs from the clocks of most other nodes by more than max-clock-skew-ms. Its timestamps are rejected, or keys expire too early or too late on that node.
           runbook_url: http://localhost:9090/user/RedynamoClockSkew.md
 
       - alert: RedynamoHintsPilingUp
@@ -103,8 +103,8 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps {{ $value | humanize }} changes for owners that are away, and they grow"
-          description: They are given back when the owner returns. Beyond hint-limit whole regions are compared instead, which takes longer.
+          summary: "{{ $labels.instance }} keeps {{ $value | humanize }} hints for unreachable owners, and the number is growing"
+          description: Hints are delivered when the owner returns. Beyond hint-limit whole regions are compared instead, which takes longer.
           runbook_url: http://localhost:9090/user/RedynamoHintsPilingUp.md
 
       - alert: RedynamoSyncStalled
@@ -113,7 +113,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not compared {{ $value }} copies in time"
-          description: Copies may differ without anybody noticing. Repairs get too little, or fail.
+          description: Differences between replicas may go undetected. Repairs are throttled too much, or are failing.
           runbook_url: http://localhost:9090/user/RedynamoSyncStalled.md
 
       - alert: RedynamoSyncMissedRows
@@ -122,7 +122,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} noticed that a comparison had missed rows"
-          description: Nothing was concluded from it, and what was missed was put back. Still it must not happen.
+          description: The comparison was repeated and the missed rows were repaired, but this indicates a bug.
           runbook_url: http://localhost:9090/user/RedynamoSyncMissedRows.md
 
       - alert: RedynamoBackupFailed
@@ -149,7 +149,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left"
-          description: After that neither clients nor other nodes can connect to it.
+          description: Once the certificate expires, neither clients nor other nodes can connect to the node.
           runbook_url: http://localhost:9090/user/RedynamoCertificateExpiring.md
 
       - alert: RedynamoLayoutDisagreement
@@ -161,7 +161,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not follow the layout that others follow"
-          description: It has not heard of the latest one, which waits for it; or others know the same members and another layout.
+          description: The node has not received the latest layout, which blocks the change, or other nodes have a different layout for the same members.
           runbook_url: http://localhost:9090/user/RedynamoLayoutDisagreement.md
 
       - alert: RedynamoSlow
@@ -172,7 +172,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: One in 1000 commands at {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}
-          description: The limit is 300 ms. Set it to what your clients were promised.
+          description: The limit is 300 ms. Adjust it to your latency objective.
           runbook_url: http://localhost:9090/user/RedynamoSlow.md
 
       - alert: RedynamoTooManySiblings
@@ -184,7 +184,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} keys have several values"
-          description: They were written on two sides at once, or without a context, and nobody has written them together since.
+          description: These keys were written concurrently or without a causal context, and their conflicting values have not been merged.
           runbook_url: http://localhost:9090/user/RedynamoTooManySiblings.md
 
       - alert: RedynamoWritesFailing
@@ -205,7 +205,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to force a journal out
+          summary: The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to fsync the journal
           description: Under appendfsync always every write waits for it; otherwise more than a second of writes may be lost with the machine.
           runbook_url: http://localhost:9090/user/RedynamoSyncToDiskSlow.md
 
@@ -215,7 +215,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} full journals of {{ $labels.instance }} wait to be written into tables"
-          description: The disk does not keep up with what is written. At three, writes wait as well.
+          description: The disk cannot keep up with the write rate. Writes stall when three journals are waiting.
           runbook_url: http://localhost:9090/user/RedynamoCompactionBacklog.md
 
       - alert: RedynamoFileDescriptors
@@ -224,5 +224,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its file descriptors open"
-          description: At all of them no client is accepted and no table opened.
+          description: At the limit, the node cannot accept clients or open data files.
           runbook_url: http://localhost:9090/user/RedynamoFileDescriptors.md

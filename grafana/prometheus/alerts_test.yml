@@ -48,7 +48,7 @@ tests:
           - exp_labels: {job: redynamo, instance: "a:1", severity: critical}
             exp_annotations:
               summary: 4GiB are left on the disk of a:1
-              description: With less than disk-free-min the node leaves the quorums and takes in deletions only.
+              description: Below disk-free-min the node is excluded from quorums and accepts only deletions.
               runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
       - eval_time: 3m
         alertname: RedynamoWritesFailing

@@ -369,7 +369,7 @@ impl Cell {
     pub fn put_stored(&self, out: &mut impl BufMut) {
         enforce!(
             self.dots().is_sorted_by(|a, b| a < b),
-            "the dots of a row do not ascend"
+            "the dots of a row are not in ascending order"
         );
         put_versions(out, &self.versions);
         if let Some(summary) = &self.summary {

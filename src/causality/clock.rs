@@ -62,7 +62,7 @@ impl Clock {
                     .for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
             }
         }
-        check!(self.covers(other), "a join has left out dots");
+        check!(self.covers(other), "a clock merge omitted dots");
     }
 
     /// Returns the dots of this clock that are not in `other`.

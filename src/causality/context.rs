@@ -46,7 +46,7 @@ pub enum ContextError {
     #[error("malformed context")]
     Malformed,
     /// The context was issued for another key, database or cluster, or was modified.
-    #[error("context was not given for this key")]
+    #[error("context was not issued for this key")]
     Foreign,
 }
 

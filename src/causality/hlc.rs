@@ -39,7 +39,7 @@ pub struct Moment {
 
 /// A peer's timestamp is further ahead of the local wall clock than allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a stamp lies {ahead_ms} ms ahead of this node's clock")]
+#[error("a timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
     pub ahead_ms: u64,
 }

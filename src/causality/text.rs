@@ -50,7 +50,7 @@ pub enum LargeText {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The value is neither inline nor opened for reading.
-    #[error("the bytes of a large value are not at hand")]
+    #[error("the contents of a large value are not loaded")]
     NotAtHand,
     /// The store failed with this message.
     #[error("{0}")]

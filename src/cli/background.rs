@@ -32,7 +32,7 @@ pub fn begin(
     }
     if std::process::id() == 1 {
         eprint_line(
-            "daemonize: a container ends with its first process, so this one stays in the foreground",
+            "daemonize is ignored: a container exits with its first process, so the node stays in the foreground",
         );
         return None;
     }

@@ -15,7 +15,7 @@ use crate::resp::Reply;
 /// How often to poll a node for completion.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) const RESTORE_USAGE: &str = "NAME [anew|replace|users] [match PATTERN] [partial]";
+pub(super) const RESTORE_USAGE: &str = "NAME [missing|replace|users] [match PATTERN] [partial]";
 
 /// The counters reported by a restore in `anew` or `replace` mode.
 const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
@@ -128,7 +128,7 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
         let mut nodes: Vec<&str> = failed.map(|one| one.node.as_str()).collect();
         nodes.sort_unstable();
         return Some(format!(
-            "not all nodes have written theirs: {why}; the backup lacks the files of {}",
+            "not all nodes wrote their backup files: {why}; the backup lacks the files of {}",
             nodes.join(", ")
         ));
     }
@@ -162,14 +162,13 @@ pub(super) async fn restore(
 ) -> io::Result<Report> {
     let usage = || {
         io::Error::other(format!(
-            "redynamo restore {RESTORE_USAGE}; 'match' goes with 'anew' or 'replace'"
+            "redynamo restore {RESTORE_USAGE}; 'match' requires 'missing' or 'replace'"
         ))
     };
     let (name, options) = words.split_first().ok_or_else(usage)?;
     let (columns, rest) = match options {
-        ["anew" | "replace", "match", _, rest @ ..] | ["anew" | "replace", rest @ ..] => {
-            (Some(KEY_COUNTS), rest)
-        }
+        ["missing" | "anew" | "replace", "match", _, rest @ ..]
+        | ["missing" | "anew" | "replace", rest @ ..] => (Some(KEY_COUNTS), rest),
         ["users", rest @ ..] => (Some(&["users-written"][..]), rest),
         rest => (None, rest),
     };
@@ -181,7 +180,13 @@ pub(super) async fn restore(
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
     let reads_all = shared || columns.is_some();
-    let words = [&["DYNAMO.RESTORE"], words].concat();
+    let mut words = [&["DYNAMO.RESTORE"], words].concat();
+    // Nodes of 0.2.0 know this mode only by its alias.
+    if let [_, _, mode, ..] = &mut words[..]
+        && *mode == "missing"
+    {
+        *mode = "anew";
+    }
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
     for member in items(&members) {
         let node = SurveyedNode::of(member);
@@ -190,7 +195,7 @@ pub(super) async fn restore(
         }
         if partial && *field(member, "live") != Reply::Bool(true) {
             warnings.push(format!(
-                "{} is down: any files that it has were left out",
+                "{} is down: its backup files, if any, were skipped",
                 node.name
             ));
             continue;
@@ -209,7 +214,7 @@ pub(super) async fn restore(
         for (what, mode) in [("users", "users"), ("libraries", "replace")] {
             let names = restored.list(&format!("{what}-skipped")).join(", ");
             if !names.is_empty() {
-                warnings.push(format!("These {what} are not as in the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
+                warnings.push(format!("These {what} differ from the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
             }
         }
         let doubted = restored
@@ -228,7 +233,7 @@ pub(super) async fn restore(
             .map(|one| one.row(columns.unwrap_or_default()))
             .collect(),
         warnings,
-        failure: why.map(|why| format!("not all of it was taken in: {why}")),
+        failure: why.map(|why| format!("the backup was not fully restored: {why}")),
     })
 }
 
@@ -242,7 +247,7 @@ async fn wait(begun: io::Result<NodeClient>, name: &str) -> io::Result<Reply> {
     let status = poll(&mut begun?, "DYNAMO.BACKUP").await?;
     if text(field(&status, "name")) != name {
         return Err(io::Error::other(
-            "the node has gone on to another backup; its log has the outcome of this one",
+            "the node has started another backup; its log has the outcome of this one",
         ));
     }
     Ok(status)

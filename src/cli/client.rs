@@ -128,8 +128,10 @@ impl Connection {
 /// Adds advice to the error for a connection that the node closed at the first request.
 pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
     let advice = match entrance.tls {
-        Some(_) => "it hangs up; is this its tls-port, and does it want --cert FILE --key FILE?",
-        None => "it hangs up; if this port speaks TLS, say --tls --cacert FILE",
+        Some(_) => {
+            "the node closed the connection; check that this is its tls-port, and whether it requires --cert FILE --key FILE"
+        }
+        None => "the node closed the connection; if this port uses TLS, pass --tls --cacert FILE",
     };
     match error.kind() {
         kind @ (ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
@@ -145,7 +147,7 @@ pub fn silent_for(timeout: Duration, error: Error) -> Error {
         return error;
     }
     let why = format!(
-        "it takes connections, and is silent for {} s",
+        "connected, but the server is silent for {} s",
         timeout.as_secs()
     );
     Error::new(ErrorKind::TimedOut, why)
@@ -228,10 +230,10 @@ impl NodeClient {
 fn admitted(error: Error) -> Error {
     let why = match ErrorCode::of_text(error.to_string()) {
         ErrorCode::NoAuth => {
-            "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH"
+            "the node requires a password: pass --requirepass PASSWORD, or set REDISCLI_AUTH"
         }
         ErrorCode::WrongPassword => {
-            "it has another password than that of --requirepass, or of REDISCLI_AUTH, or no such --user"
+            "authentication failed: check --user and the password in --requirepass or REDISCLI_AUTH"
         }
         _ => return error,
     };

@@ -60,7 +60,9 @@ pub(super) async fn until_known_to_all(
         sleep(CHECK_INTERVAL).await;
     }
     for (_, name) in behind {
-        eprint_line(format_args!("Warning: {name} has not heard of this yet"));
+        eprint_line(format_args!(
+            "Warning: {name} has not received this change yet"
+        ));
     }
     Ok(())
 }

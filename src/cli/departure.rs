@@ -95,19 +95,19 @@ pub(super) async fn wait_until_gone(
         let name = text(field(node, "node"));
         if text(field(node, "state")) != "leaving" {
             return Err(io::Error::other(format!(
-                "{name} stays a member: another order has cancelled its leaving"
+                "{name} stays a member: another command cancelled its departure"
             )));
         }
         if let Some(down) = timer.overdue(&layout) {
             return Err(io::Error::other(format!(
-                "{name} is still a member, and may need {} to finish leaving: start what is down, or remove it",
+                "{name} is still a member, and may need {} to finish leaving: start the nodes that are down, or remove it",
                 down.join(", ")
             )));
         }
         sleep(CHECK_INTERVAL).await;
         layout = client.ask(&["DYNAMO.LAYOUT"]).map_err(|error| {
             io::Error::other(format!(
-                "the asked node no longer answers ({error}): 'redynamo layout' on another one shows whether {name} has left"
+                "the contacted node no longer answers ({error}): 'redynamo layout' on another node shows whether {name} has left"
             ))
         })?;
     }

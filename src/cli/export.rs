@@ -39,7 +39,7 @@ pub enum ExportFileError {
     #[error("Cannot export from {0}: {1}")]
     Node(String, io::Error),
     /// The transfer ended before the snapshot was complete.
-    #[error("The export broke off ({0}); the node's log has the reason")]
+    #[error("The export was interrupted ({0}); the node's log has the reason")]
     Broken(io::ErrorKind),
     /// The snapshot's checksum does not match.
     #[error("The export arrived damaged: its checksum is wrong")]
@@ -108,7 +108,7 @@ impl ExportOptions {
         let (reply, snapshot) = client.sync()?;
         Ok((
             ExportSummary::from_reply(&reply)
-                .ok_or_else(|| io::Error::other("this is no answer of a node"))?,
+                .ok_or_else(|| io::Error::other("the reply is not from a redynamo node"))?,
             snapshot,
         ))
     }
@@ -164,7 +164,7 @@ fn report(summary: &ExportSummary, took: Duration) {
         version.servers()
     ));
     eprint_line(format_args!(
-        "Keys with siblings, written as plain reads answer them: {with_siblings}"
+        "Keys with siblings, exported with the value that a normal read returns: {with_siblings}"
     ));
     summary.warnings().for_each(eprint_line);
 }

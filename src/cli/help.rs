@@ -17,11 +17,11 @@ redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
        redynamo ping | wait | status | top | doctor | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";
 
-const EXAMPLES: &str = "  \
-  redynamo                                     a node on 127.0.0.1:6379, data in ./data
+const EXAMPLES: &str =
+    "  redynamo                                     a node on 127.0.0.1:6379, data in ./data
   redynamo local 3                             three nodes on this machine, to try things out
   redynamo status                              the cluster of the node on 127.0.0.1:6379
-  redynamo help leave                          what a subcommand takes
+  redynamo help leave                          usage of a subcommand
   redynamo --port 7777 --dir /var/lib/redynamo
   redynamo --port 6380 --dir ./two --join 127.0.0.1:16379
   redynamo /etc/redynamo.conf --loglevel verbose
@@ -31,18 +31,18 @@ const EXAMPLES: &str = "  \
 
 /// The footer of `redynamo local --help`.
 pub(super) const LOCAL: &str = "\
-N is 3 if you do not say it. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
-Directives go to every node. Kill one with 'kill -9' and go on: the command that brings it back is printed.
+N defaults to 3. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
+Directives apply to every node. If you kill a node with 'kill -9', the command to restart it is printed.
 With --tls everything is encrypted, with throw-away certificates in tls/ of the directory.";
 
 /// The help footer of subcommands that connect to a node.
 pub(super) const LOGIN: &str = "\
-As with redis-cli, here and in all subcommands that ask a node:
-  -h HOST -p PORT -a PASSWORD                       the node to ask
+As with redis-cli, here and in all subcommands that contact a node:
+  -h HOST -p PORT -a PASSWORD                       the node to contact
   -u redis://[[USER]:PASSWORD@]HOST[:PORT]          the same as a URL; rediss:// for TLS
   -s PATH                                           its Unix socket
   --user NAME --pass PASSWORD                       log in as an ACL user
-  --tls --cacert FILE [--cert FILE --key FILE]      speak TLS";
+  --tls --cacert FILE [--cert FILE --key FILE]      use TLS";
 
 /// The directives that the help shows.
 const SHOWN: [&str; 15] = [
@@ -165,9 +165,11 @@ pub(super) fn unknown(word: &str) -> String {
             format!("Did you mean 'redynamo help {page}'?")
         }
         Some(name) => format!("Did you mean 'redynamo {name}'?"),
-        None => "'redynamo help' lists what there is".to_owned(),
+        None => "'redynamo help' lists the subcommands".to_owned(),
     };
-    format!("'{word}' is no subcommand, and there is no configuration file of that name. {meant}")
+    format!(
+        "'{word}' is not a subcommand, and there is no configuration file of that name. {meant}"
+    )
 }
 
 /// Returns the footer of `redynamo --help`.

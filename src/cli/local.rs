@@ -88,7 +88,8 @@ impl Plan {
         }
         if first.config().daemonize {
             return Err(Refusal::Other(
-                "redynamo local: it stays in the foreground, add '&' instead of daemonize".into(),
+                "redynamo local: daemonize is not supported; add '&' to run in the background"
+                    .into(),
             ));
         }
         let nodes = (0..count)
@@ -450,7 +451,7 @@ impl<'p> Cluster<'p> {
 
     fn introduce(&self) {
         let mut text = format!(
-            "\n{} nodes are ready. Any of them takes any command:\n",
+            "\n{} nodes are ready. Each node accepts any command:\n",
             self.plan.nodes.len()
         );
         for node in &self.plan.nodes {

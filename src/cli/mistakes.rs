@@ -61,9 +61,9 @@ pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
         ),
         (Some(rustls::Error::AlertReceived(_)), _) => (
             ErrorKind::PermissionDenied,
-            "say --cert FILE --key FILE, signed by an authority that the node trusts",
+            "pass --cert FILE --key FILE, signed by an authority that the node trusts",
         ),
-        (Some(_), kind) => (kind, "is this its tls-port?"),
+        (Some(_), kind) => (kind, "check that this is the node's tls-port"),
         (None, kind @ (ErrorKind::ConnectionRefused | ErrorKind::NotFound))
             if entrance.address.contains('/') =>
         {
@@ -80,7 +80,7 @@ pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
         ) => (kind, "check the host's name or address"),
         (None, kind @ (ErrorKind::TimedOut | ErrorKind::InvalidData)) => (
             kind,
-            "is this its port for clients, and not that for nodes or for HTTP?",
+            "check that this is the node's client port, not its peer port or HTTP port",
         ),
         _ => return error,
     };

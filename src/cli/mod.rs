@@ -192,7 +192,7 @@ pub fn read(
                 .filter(|nodes| (1..=local::MOST_NODES).contains(nodes));
             let nodes = nodes.ok_or_else(|| {
                 Refusal::Other(format!(
-                    "redynamo local: how many nodes? A number from 1 to {} comes first",
+                    "redynamo local: the first argument must be the number of nodes, from 1 to {}",
                     local::MOST_NODES
                 ))
             })?;
@@ -324,7 +324,11 @@ fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
         return Ok(WAIT);
     }
     let word = words.remove(0);
-    let why = |_| Refusal::Other(format!("redynamo wait: '{word}' is no number of seconds"));
+    let why = |_| {
+        Refusal::Other(format!(
+            "redynamo wait: '{word}' is not a number of seconds"
+        ))
+    };
     word.parse().map(Duration::from_secs).map_err(why)
 }
 
@@ -332,7 +336,7 @@ fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
 fn shown(flag: &str) -> Refusal {
     match command().try_get_matches_from(["redynamo", flag]) {
         Err(shown) => Refusal::Usage(shown),
-        Ok(_) => Refusal::Other(format!("there is no {flag}")),
+        Ok(_) => Refusal::Other(format!("unknown option {flag}")),
     }
 }
 
@@ -431,7 +435,7 @@ async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::
     if view == SurveyView::Top {
         if !std::io::stdout().is_terminal() {
             return Err(std::io::Error::other(
-                "'redynamo top' draws on a terminal; 'redynamo status' prints it once",
+                "'redynamo top' requires a terminal; use 'redynamo status' for plain output",
             ));
         }
         return top::run(entrance).await.map(|()| true);
@@ -490,15 +494,15 @@ fn command() -> Command {
         )
         .subcommand(
             Command::new("ping")
-                .about("Ask the node of these settings whether it answers; exit code 0 if so")
+                .about("Check whether a node responds; exit code 0 if so")
                 .override_usage("redynamo ping [--port 6379] [--bind ADDRESS]")
                 .arg(raw_words()),
         )
         .subcommand(
             Command::new("wait")
-                .about("Wait until a node serves and has caught up, so that the next may be stopped; exit code 0 if so")
+                .about("Wait until a node has caught up and another can safely be stopped; exit code 0 if so")
                 .override_usage("redynamo wait [SECONDS] [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]")
-                .after_help("Without SECONDS it waits a minute. With 0 it asks once.")
+                .after_help("SECONDS defaults to 60. With 0, the node is checked once.")
                 .arg(raw_words()),
         )
         .subcommand(
@@ -512,11 +516,11 @@ fn command() -> Command {
         .subcommand(Command::new("version").about("Show the version"))
         .subcommands(orders::subcommands())
         .subcommand(export::subcommand())
-        .subcommand(shows("status", "Show the cluster of a node on one screen; exit code 1 if something is bad"))
-        .subcommand(shows("top", "Show it live: load, latency, hints, repairs, hot keys"))
+        .subcommand(shows("status", "Show the cluster's status; exit code 1 if there is a serious problem"))
+        .subcommand(shows("top", "Monitor load, latency, hints, repairs and hot keys"))
         .subcommand(shows(
             "doctor",
-            "Look for what usually goes wrong, and say what to do; exit code 1 if something is bad",
+            "Diagnose common problems and suggest fixes; exit code 1 if one is serious",
         ))
 }
 

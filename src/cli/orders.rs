@@ -31,42 +31,38 @@ const CHANGES: &[(&str, &str, &str)] = &[
     (
         "join",
         "NODE [weight N] [zone NAME]",
-        "Have a member own its part of the data",
+        "Assign a member its share of the data",
     ),
     (
         "leave",
         "NODE",
-        "Have a node give away what it owns, then end",
+        "Move a node's data to other nodes, then stop it",
     ),
     (
         "drain",
         "NODE",
-        "Have a node give away what it owns, and stay",
+        "Move a node's data to other nodes, and keep it running",
     ),
     (
         "remove",
         "NODE [NODE ...] [--partial]",
-        "Remove nodes that are down for good",
+        "Remove nodes that are permanently down",
     ),
     (
         "replace",
         "GONE NODE",
-        "Remove a node that is down for good, and give its place to another",
+        "Replace a permanently failed node with another node",
     ),
     (
         "weight",
         "NODE N",
         "Change how much of the data a node owns",
     ),
-    (
-        "zone",
-        "NODE NAME",
-        "Change what a node may fail together with",
-    ),
+    ("zone", "NODE NAME", "Change a node's zone (failure domain)"),
     (
         "replicas",
         "N [db NUMBER]",
-        "Change how many owners each key has, or those of one database",
+        "Change the number of replicas, for all databases or for one",
     ),
 ];
 
@@ -75,18 +71,18 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     (
         "layout",
         "[show | plan | stage CHANGE | commit | revert]",
-        "Show who owns how much, and stage changes of that",
+        "Show how data is distributed, and stage layout changes",
     ),
-    ("transfers", "", "Follow a change until it is over"),
+    ("transfers", "", "Show the progress of a layout change"),
     (
         "where",
         "KEY",
-        "Show which nodes own a key, and what each holds of it",
+        "Show which nodes own a key, and the state of each copy",
     ),
     (
         "backup",
         "NAME [partial]",
-        "Have every node write a backup of that name, to a directory or a bucket",
+        "Back up every node to a directory or a bucket",
     ),
     ("backups", "", "List the backups"),
     (
@@ -97,12 +93,12 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     (
         "scrub",
         "",
-        "Have every node check all its stored data; exit code 1 if damage is left",
+        "Verify the stored data on every node; exit code 1 if damage remains",
     ),
     (
         "sync",
         "[now]",
-        "Show when replicas were compared, or have them compared now",
+        "Show when replicas were last compared, or compare them now",
     ),
 ];
 
@@ -235,7 +231,7 @@ impl Order {
                 .await
             }
             ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
-                "a backup has a name, such as 'nightly'; its directory or bucket is the nodes' setting backup-location",
+                "specify a backup name, such as 'nightly'; the directory or bucket comes from the nodes' setting backup-location",
             )),
             ["backup", name] | ["backup", name, "partial"] => {
                 self.conclude(backup::make(entrance, client, name, words.len() > 2).await?)
@@ -317,7 +313,7 @@ impl Order {
         if let Followed::WaitsFor(down) = self.carry_out(client, begin, !removed.is_empty()).await?
         {
             let why = format!(
-                "Removed {}, but the other nodes cannot take over without {}: start what is down, or run 'redynamo remove {}'",
+                "Removed {}, but the other nodes cannot take over without {}: start the nodes that are down, or run 'redynamo remove {}'",
                 removed.join(", "),
                 down.join(", "),
                 down.join(" ")
@@ -328,8 +324,7 @@ impl Order {
         let layout = client.ask(&["DYNAMO.LAYOUT"])?;
         if let Some(left) = left_staged(&plan, &layout) {
             return Err(io::Error::other(format!(
-                "another change was begun elsewhere at the same time, and won. Still staged: {left}; 'redynamo layout \
-                 commit' has it happen"
+                "a concurrent layout change took precedence. Still staged: {left}; run 'redynamo layout commit' to apply it"
             )));
         }
         let layout = departure::wait_until_gone(client, &leaving, layout).await?;
@@ -350,7 +345,7 @@ impl Order {
             if KnownError::of_text(&error.to_string()) != Some(KnownError::ChangeUnderWay) {
                 return Err(error);
             }
-            eprint_line("Another change is on its way; this one comes next");
+            eprint_line("Another layout change is in progress; this change will follow it");
             if let stalled @ Followed::WaitsFor(_) = self.follow(client, removes).await? {
                 return Ok(stalled);
             }
@@ -365,12 +360,12 @@ impl Order {
     fn report_in_force(&self, layout: &Reply) {
         if !self.json {
             print_line(format_args!(
-                "Layout {} is in force, and none is on its way",
+                "Layout {} is in force, and no change is in progress",
                 int(field(layout, "version")).unwrap_or_default()
             ));
             for node in without_part(layout) {
                 print_line(format_args!(
-                    "{node} owns nothing: 'redynamo join {node}' gives it its part"
+                    "{node} owns nothing: 'redynamo join {node}' assigns it a share of the data"
                 ));
             }
         }
@@ -446,9 +441,11 @@ fn ask(client: &mut NodeClient, words: &[&str]) -> io::Result<Reply> {
 /// Asks the user at the terminal for confirmation.
 fn agrees() -> io::Result<bool> {
     if !io::stdin().is_terminal() {
-        return Err(io::Error::other("nobody is there to be asked: say --yes"));
+        return Err(io::Error::other(
+            "cannot ask for confirmation without a terminal: pass --yes",
+        ));
     }
-    eprint("Go on? [y/N] ");
+    eprint("Continue? [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

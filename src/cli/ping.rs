@@ -35,10 +35,10 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                 }
                 // Version 0.2.0 reports only the next two conditions.
                 own if !own.text("writes_refused").is_empty() => {
-                    format!("it takes no writes: {}", own.text("writes_refused"))
+                    format!("the node takes no writes: {}", own.text("writes_refused"))
                 }
                 own if !own.has_caught_up() => {
-                    "it has not yet taken over what other nodes have".to_owned()
+                    "the node has not yet caught up with the other nodes".to_owned()
                 }
                 own => {
                     warn_of_missing_nodes(&own);

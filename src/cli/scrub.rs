@@ -59,6 +59,6 @@ fn problem(status: &Reply) -> Option<String> {
         Some("refilling from the other owners".into())
     } else {
         let error = field(status, "error");
-        (*error != Reply::Nil).then(|| format!("not all was read: {}", text(error)))
+        (*error != Reply::Nil).then(|| format!("not all data was read: {}", text(error)))
     }
 }

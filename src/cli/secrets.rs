@@ -60,7 +60,7 @@ pub(super) fn reveal(word: OsString, environment: &[(String, String)]) -> Result
         .iter()
         .find(|(name, _)| *name == format!("{HIDDEN_PREFIX}{number}"));
     secret.map(|(_, secret)| secret.into()).ok_or(format!(
-        "(hidden-{number}) stands for a secret: type that in its place"
+        "(hidden-{number}) stands for a secret: replace it with the real value"
     ))
 }
 

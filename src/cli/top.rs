@@ -149,7 +149,7 @@ fn draw(frame: &mut Frame, screen: &Screen) {
     let [rates, work, keys] = Layout::horizontal([Constraint::Fill(1); 3]).areas(middle);
     frame.render_widget(
         pairs(
-            "A second, all nodes",
+            "Cluster, per second",
             RATES.map(|(title, name)| (title.to_owned(), format!("{:.1}", screen.rate(name)))),
         ),
         rates,
@@ -169,7 +169,7 @@ fn draw(frame: &mut Frame, screen: &Screen) {
         .map(|(key, rate)| (key, format!("{rate:.0}/s")));
     frame.render_widget(pairs("Hot keys", hot), keys);
     frame.render_widget(
-        Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("What is wrong")),
+        Paragraph::new(wrong(screen, survey)).block(Block::bordered().title("Problems")),
         trouble,
     );
 }
@@ -230,7 +230,7 @@ fn work_of(own: &Own) -> String {
     let left = own.number("transfer_partitions_left");
     match own.text("background_reason") {
         _ if left > 0.0 => format!(
-            "takes over {left}, {}",
+            "receiving {left}, {}",
             duration(own.number("transfer_eta_seconds"))
         ),
         "unlimited" | "idle" => own.text("background_reason").to_owned(),
@@ -246,7 +246,7 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
     let old = screen
         .trouble
         .as_ref()
-        .map(|why| Line::from(format!("BAD   {why}; what is shown is {age} old")));
+        .map(|why| Line::from(format!("BAD   {why}; the display is {age} old")));
     let found = findings(survey)
         .into_iter()
         .filter(|finding| finding.grade != Grade::Good);
@@ -259,7 +259,7 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
     });
     let mut all: Vec<Line> = old.into_iter().chain(lines).collect();
     if all.is_empty() {
-        all.push(Line::from("Nothing. q ends this."));
+        all.push(Line::from("None. Press q to quit."));
     }
     all
 }
@@ -307,7 +307,7 @@ mod tests {
                 .insert("forwards".into(), count.into());
         }
         screen.take(Ok(first));
-        assert!(drawn(&screen).contains("Nothing. q ends this."));
+        assert!(drawn(&screen).contains("None. Press q to quit."));
         second.nodes[2].own = Err(NoReport::Silent("it refuses".into()));
         second.nodes[2].opinion = "dead".into();
         screen.take(Ok(second));
@@ -328,6 +328,6 @@ mod tests {
             assert!(shown.contains(part), "{part} in\n{shown}");
         }
         screen.take(Err(io::Error::other("nobody answers")));
-        assert!(drawn(&screen).contains("nobody answers; what is shown is"));
+        assert!(drawn(&screen).contains("nobody answers; the display is"));
     }
 }

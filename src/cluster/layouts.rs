@@ -24,7 +24,7 @@ pub enum ProposalError {
     #[error("{}", KnownError::ChangeUnderWay.text(.0))]
     ChangeUnderWay(u64),
     /// Every member would have weight 0.
-    #[error("nobody would own anything")]
+    #[error("no node would own any data")]
     NoOwners,
 }
 
@@ -101,7 +101,7 @@ impl Layouts {
         // See rule 5 (ownership change).
         check!(
             version(self) >= before.max(version(other)),
-            "the layout in force goes back"
+            "the active layout version decreased"
         );
         // A change whose parent is not the active layout has either completed or lost to another change.
         let settled = self.settled.as_ref().map(|layout| layout.hash());

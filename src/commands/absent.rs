@@ -29,12 +29,12 @@ const REFUSED: &[(&str, &str)] = &[
     ("cluster|delslotsrange", DRAIN),
     (
         "cluster|failover",
-        "owners are equal and others stand in at once; before maintenance DYNAMO DRAIN empties a node",
+        "failover is automatic; before maintenance, DYNAMO DRAIN moves a node's data to other nodes",
     ),
     ("cluster|flushslots", DRAIN),
     (
         "cluster|forget",
-        "DYNAMO LEAVE has a node hand over its data and go, DYNAMO REMOVE removes one that is away for good",
+        "DYNAMO LEAVE removes a running node after moving its data; DYNAMO REMOVE removes a permanently failed node",
     ),
     (
         "cluster|meet",
@@ -46,12 +46,12 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "cluster|reset",
-        "DYNAMO LEAVE has a node hand over its data and go",
+        "DYNAMO LEAVE removes a node after moving its data to other nodes",
     ),
     ("cluster|set-config-epoch", NO_EPOCHS),
     (
         "cluster|setslot",
-        "slots move by themselves when DYNAMO JOIN, WEIGHT or DRAIN changes who owns how much",
+        "slots move automatically when DYNAMO JOIN, WEIGHT or DRAIN changes the data distribution",
     ),
     ("failover", NO_REPLICATION),
     ("module|load", NO_MODULES),
@@ -65,14 +65,14 @@ const REFUSED: &[(&str, &str)] = &[
     ("slaveof", NO_REPLICATION),
 ];
 
-const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";
+const DRAIN: &str = "DYNAMO DRAIN moves a node's data to other nodes and keeps it in the cluster";
 const NO_ELECTIONS: &str =
     "nodes watch each other, and any live one can be the master: there is nothing to manage";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "JSON and Bloom filters are built in; no others can be loaded";
 const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
 
-const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
+const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its share, DYNAMO WEIGHT changes it";
 
 /// Returns the reason why a command is always refused, or its alternative.
 pub(super) fn instead_of(name: &str) -> &'static str {
@@ -84,7 +84,7 @@ pub(super) fn instead_of(name: &str) -> &'static str {
 
 /// Renders the Markdown tables of unsupported and refused commands.
 pub fn absent_markdown() -> String {
-    let absent = rows("commands of Redis 7.2 that are not here", REASONS);
+    let absent = rows("commands of Redis 7.2 that are not supported", REASONS);
     format!(
         "{absent}\n{}",
         rows("commands that are always refused", REFUSED)
@@ -171,5 +171,5 @@ mod tests {
     }
 
     /// The summary of `ACL LOG`, which contains "refused" although the command is supported.
-    const SHOWS_REFUSALS: &str = "Returns what this node has refused users lately.";
+    const SHOWS_REFUSALS: &str = "Lists recent commands and logins that this node has refused.";
 }

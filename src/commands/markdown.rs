@@ -8,9 +8,9 @@ use super::docs::commands;
 /// Renders `COMMANDS.md`. A test compares the result with the checked-in file.
 pub fn commands_markdown() -> String {
     let mut out = String::from(
-        "# Commands\n\n\
-         Made from the tables of commands; a test keeps it up to date. A version is that of the Redis that brought the \
-         command, or of this store for its own. `COMMAND DOCS name` tells the same, and redis-cli shows it while you type.\n",
+        "# Commands\n\nMade from the tables of commands; a test keeps it up to date. A version is that of the Redis that \
+         brought the command, or of this store for its own. `COMMAND DOCS name` returns the same, and redis-cli shows it \
+         while you type.\n",
     );
     for group in GROUPS {
         let rows: Vec<String> = commands()
@@ -99,7 +99,7 @@ mod tests {
             .and_then(|rest| rest.split("\n## ").next())
             .unwrap();
         assert!(family.contains(
-            "\n| `CLIENT REPLY <ON \\| OFF \\| SKIP>` | Chooses which commands are answered. | 3.2.0 |  |\n"
+            "\n| `CLIENT REPLY <ON \\| OFF \\| SKIP>` | Turns replies to this connection on or off. | 3.2.0 |  |\n"
         ));
         assert!(family.contains("| deprecated since 7.2.0: just closing the connection |\n"));
         let callable = commands()

@@ -217,12 +217,12 @@ fn context_that_is_malformed_or_for_another_key_is_rejected() {
     check(
         &mut replica,
         &format!("DYNAMO PUT k {foreign} v"),
-        "ERR invalid context: context was not given for this key",
+        "ERR invalid context: context was not issued for this key",
     );
     check(
         &mut replica,
         &format!("DYNAMO DEL k {foreign}"),
-        "ERR invalid context: context was not given for this key",
+        "ERR invalid context: context was not issued for this key",
     );
     check(
         &mut replica,
@@ -408,11 +408,11 @@ fn dynamo_with_reports_the_keys_of_the_wrapped_command() {
         ("DYNAMO WITH R 1 W 2 GET k", "v"),
         (
             "DYNAMO WITH R 0 GET k",
-            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own",
+            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's default",
         ),
         (
             "DYNAMO WITH R 256 GET k",
-            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own",
+            "ERR a quorum is a number of replicas from 1 to 255, or - for the database's default",
         ),
         ("DYNAMO WITH R 1", "ERR DYNAMO WITH needs a command"),
         (

@@ -15,7 +15,7 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     Spec::new("DISCARD", "", Group::Transactions, Handler::Session(discard))
-        .doc("Gives up a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
+        .doc("Discards a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
         .flags(CHEAP)
         .in_multi(InMulti::AtOnce),
     Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
@@ -31,10 +31,10 @@ pub static TABLE: &[Spec] = &[
         .flags(CHEAP)
         .in_multi(InMulti::AtOnce),
     Spec::new("UNWATCH", "", Group::Transactions, Handler::Session(unwatch))
-        .doc("Forgets the keys that are watched.", "2.2.0", "O(1)")
+        .doc("Stops watching all keys.", "2.2.0", "O(1)")
         .flags(CHEAP),
     Spec::new("WATCH", "key [key ...]", Group::Transactions, Handler::Cluster(watch))
-        .doc("Lets the next EXEC do nothing if one of the keys has changed by then.", "2.2.0", "O(1) for every key.")
+        .doc("Watches keys, so that the next EXEC aborts if any of them changes.", "2.2.0", "O(1) for every key.")
         .flags(CHEAP)
         .keys(Keys::ALL)
         .access(&[&["RO"]])

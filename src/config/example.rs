@@ -14,10 +14,10 @@ const HEAD: &str = "\
 #   redis-cli config set maxclients 20000    most can be changed while the node runs (marked *)
 #
 # Flags override the environment, which overrides this file, which overrides the one that REDYNAMO_DEFAULTS names.
-# Settings marked ** are the cluster's: CONFIG SET changes them on all nodes, and its value outlasts restarts. It overrides
-# files, flags and variables until one of these is edited. All other settings are the node's.
+# Settings marked ** are cluster-wide: CONFIG SET changes them on all nodes, and its value survives restarts. It overrides
+# files, flags and variables until one of these is edited. All other settings are per node.
 # Sizes: 1k is 1000 bytes, 1kb is 1024, likewise m, mb, g, gb.
-# Other directives of Redis and Valkey are accepted, answered by CONFIG GET, and have no effect.
+# Other directives of Redis and Valkey are accepted, returned by CONFIG GET, and have no effect.
 #
 # include /etc/redynamo/conf.d/*.conf
 ";

@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(
             settings.notes(),
             [format!(
-                "Directives without meaning here, ignored: {}",
+                "Directives with no effect in redynamo, ignored: {}",
                 names.join(", ")
             )]
         );

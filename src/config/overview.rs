@@ -108,8 +108,8 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
         (
             evicts && text("max-data") == "0",
             format!(
-                "maxmemory-policy {}: keys are evicted only when the disk is nearly full. maxmemory bounds the process: \
-                 set max-data to bound the data",
+                "maxmemory-policy {}: keys are evicted only when the disk is nearly full. maxmemory limits process memory: \
+                 set max-data to limit the data",
                 text("maxmemory-policy")
             ),
         ),
@@ -119,11 +119,11 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
         ),
         (
             text("min-replicas-to-write") != "0",
-            "min-replicas-to-write: write-quorum says how many nodes must have a write".to_owned(),
+            "min-replicas-to-write: use write-quorum to set how many nodes must store a write".to_owned(),
         ),
         (
             text("tls-replication") == "yes" && text("tls-cluster") == "no",
-            "tls-replication yes: what nodes send each other is encrypted by tls-cluster yes".to_owned(),
+            "tls-replication yes: use tls-cluster yes to encrypt traffic between nodes".to_owned(),
         ),
         (
             text("syslog-enabled") == "yes",

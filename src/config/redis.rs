@@ -301,7 +301,7 @@ const fn ignored(
     default: &'static str,
     change: Mutability,
 ) -> Directive {
-    let doc = "A directive of Redis without meaning here.";
+    let doc = "A Redis directive that has no effect in redynamo.";
     Directive {
         meaning: Meaning::Ignored,
         doc,

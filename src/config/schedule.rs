@@ -37,7 +37,7 @@ impl FromStr for Schedule {
         if schedule.after(0).is_some() {
             Ok(schedule)
         } else {
-            Err("no date matches it".to_owned())
+            Err("the schedule matches no date".to_owned())
         }
     }
 }

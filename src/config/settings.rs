@@ -217,7 +217,7 @@ impl Settings {
                     (*values, adopted) = (next, Some(config));
                 }
                 Err(why) => tracing::warn!(
-                    "The cluster's {name} '{text}' does not hold on this node: {why}"
+                    "The cluster's {name} '{text}' cannot be applied on this node: {why}"
                 ),
             }
         }
@@ -256,7 +256,7 @@ impl Settings {
         {
             if self.named.lock().insert(directive.name) {
                 tracing::info!(
-                    "Directive without meaning here, kept and ignored: {}",
+                    "Directive with no effect in redynamo, kept and ignored: {}",
                     directive.name
                 );
             }
@@ -469,7 +469,7 @@ mod tests {
             (&[("save", "1")], failed("save", "Invalid save parameters")),
             (
                 &[("read-quorum", "4")],
-                failed("read-quorum", "no more than replicas (3) can answer a read"),
+                failed("read-quorum", "the read quorum cannot exceed replicas (3)"),
             ),
         ];
         for (pairs, error) in cases {

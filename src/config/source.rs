@@ -247,7 +247,7 @@ impl Loader {
             match directive {
                 Some(directive) if value.starts_with("tcp://") && !directive.concealed => {
                     self.notes.push(format!(
-                        "{variable}={value} is a service link, not a setting: passed over"
+                        "{variable}={value} is a service link, not a setting: ignored"
                     ));
                 }
                 Some(directive) => {
@@ -271,7 +271,7 @@ impl Loader {
                 }
                 None if part == DEFAULTS || variable.starts_with(super::HIDDEN_PREFIX) => {}
                 None => self.notes.push(format!(
-                    "{variable} in the environment names no directive: passed over"
+                    "{variable} in the environment names no directive: ignored"
                 )),
             }
         }
@@ -295,7 +295,7 @@ impl Loader {
             self.notes.insert(
                 0,
                 format!(
-                    "Directives without meaning here, ignored: {}",
+                    "Directives with no effect in redynamo, ignored: {}",
                     self.ignored.join(", ")
                 ),
             );
@@ -586,7 +586,7 @@ mod tests {
         let settings = from_text(text).unwrap();
         assert_eq!(
             settings.notes(),
-            ["Directives without meaning here, ignored: save, replica-priority"]
+            ["Directives with no effect in redynamo, ignored: save, replica-priority"]
         );
         assert_eq!(value(&settings, "save"), "900 1 300 10");
         assert_eq!(value(&from_text("save").unwrap(), "save"), "");

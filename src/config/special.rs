@@ -130,7 +130,7 @@ fn database_quorum([db, read, write]: &[String; 3]) -> Result<(u8, (u8, u8)), St
     let quorum = |text: &str| number(text).filter(|n| (1..=MAX_QUORUM).contains(n));
     match (number(db), quorum(read), quorum(write)) {
         (None, ..) => Err(format!(
-            "'{db}' is no database: databases with quorums of their own are 0 to 255"
+            "'{db}' is not a database: databases with quorums of their own are 0 to 255"
         )),
         (Some(db), Some(read), Some(write)) => Ok((db, (read, write))),
         _ => Err(format!(
@@ -146,7 +146,7 @@ pub(super) fn strict_databases(words: &[String], _previous: &str) -> Result<Stri
     }
     let number = |word: &str| {
         word.parse::<u8>()
-            .map_err(|_| format!("'{word}' is no database: name 0 to 255, or all"))
+            .map_err(|_| format!("'{word}' is not a database: specify 0 to 255, or all"))
     };
     let databases: BTreeSet<u8> = non_empty(words)
         .iter()

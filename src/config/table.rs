@@ -284,29 +284,29 @@ pub static GROUPS: &[SettingGroup] = &[
 
 const NETWORK: &[Directive] = &[
     ours("bind", SettingKind::Words(special::bind), "127.0.0.1 -::1", Fixed)
-        .doc("Addresses for clients; with '-' in front it may be missing on this machine. '*' and '::*' are all."),
-    ours("port", PORT, "6379", Fixed).doc("Port for clients: this face is a standalone Redis of any size."),
-    ours("cluster-port", PORT, "0", Fixed).doc("Port for cluster clients: this face is a Redis Cluster. 0: none."),
+        .doc("Addresses to listen on for clients. A '-' prefix makes an address optional. '*' and '::*' mean all addresses."),
+    ours("port", PORT, "6379", Fixed).doc("Port for clients. On this port the cluster appears as one standalone Redis."),
+    ours("cluster-port", PORT, "0", Fixed).doc("Port for Redis Cluster clients. 0: none."),
     ours("unixsocket", SettingKind::Text, "", Fixed)
-        .doc("Path of a Unix socket that serves as port does. With 'port 0' a single node opens no port at all."),
+        .doc("Path of a Unix socket for clients. With 'port 0' a single node opens no port at all."),
     ours("unixsocketperm", SettingKind::Octal { max: 0o777 }, "0", Fixed)
-        .doc("Permissions of that socket, such as 770. 0: as the umask leaves them."),
+        .doc("Permissions of the Unix socket, such as 770. 0: determined by the umask."),
     ours("sentinel-port", PORT, "0", Fixed)
-        .doc("Port that only tells Sentinel clients which node to use, usually 26379. 0: none; port answers them too."),
+        .doc("Dedicated port for Sentinel clients, usually 26379. 0: none; the client port also serves them."),
     ours("sentinel-master-name", SettingKind::Words(special::master_names), "", Live)
         .cluster_wide()
         .doc("The names by which Sentinel clients know this cluster. Empty: mymaster, which only sentinel-port lists."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
     ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
-        .doc("Addresses for other nodes. Empty: as bind if there is a cluster-secret, else loopback only."),
+        .doc("Addresses to listen on for other nodes. Empty: same as bind if cluster-secret is set, else loopback only."),
     ours("admin-port", SettingKind::PortOrOff, "0", Fixed)
         .doc("HTTP port for /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
     ours("metrics-redis-compat", SettingKind::Bool, "yes", Live)
-        .doc("Show at /metrics also what redis_exporter shows, for dashboards and alerts that were made for Redis."),
+        .doc("Also expose redis_exporter's metrics at /metrics, for existing Redis dashboards and alerts."),
     ours("cluster-announce-ip", SettingKind::Text, "", Fixed)
-        .doc("Address that other nodes and cluster clients are told to use. Empty: the one they see."),
+        .doc("Address advertised to other nodes and cluster clients. Empty: the address that they see."),
     ours("cluster-announce-port", PORT, "0", Fixed).doc(
-        "Port that cluster clients are told to use, where a container or a proxy has another one. 0: cluster-port.",
+        "Port advertised to cluster clients, if a container or proxy remaps it. 0: cluster-port.",
     ),
     ours("tcp-backlog", int(0, INT), "511", Fixed)
         .doc("Connections that the kernel may hold before they are accepted."),
@@ -320,38 +320,38 @@ const CLUSTER: &[Directive] = &[
         .accumulates()
         .words_per_line(1)
         .doc(
-        "A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever. A node whose own \
-         address comes first founds the cluster if no other answers.",
+        "A node of the cluster to join, host:peer-port (default 16379). May be repeated; retried indefinitely. A node whose \
+         own address comes first founds the cluster if no other answers.",
     ),
     ours("found-by-majority", SettingKind::Bool, "no", Fixed).doc(
-        "The first node of join founds the cluster only when a majority of that list, itself included, has said that they \
-         have none. Give all nodes this setting and the same list, with one address for each node.",
+        "The first node of join founds the cluster only when a majority of that list, itself included, reports having no \
+         cluster. Give all nodes this setting and the same list, with one address for each node.",
     ),
     ours("join-staged", SettingKind::Bool, "no", Fixed)
-        .doc("A node that joins a cluster with data owns some of it only when DYNAMO LAYOUT COMMIT says so."),
+        .doc("A node that joins a non-empty cluster receives data only after DYNAMO LAYOUT COMMIT."),
     ours("node-name", SettingKind::Text, "", Fixed)
-        .doc("What this node is called in logs and listings. Empty: hostname-port."),
+        .doc("Name of this node in logs and listings. Empty: hostname-port."),
     ours("cluster-name", SettingKind::Text, "redynamo", Fixed)
-        .doc("Name of the cluster: nodes of another name are turned away."),
+        .doc("Name of the cluster. Nodes with a different cluster name are rejected."),
     ours("cluster-secret", SettingKind::Text, "", Live).concealed()
-        .doc("What nodes prove to each other that they know. Needed as soon as a node is not on loopback."),
+        .doc("Shared secret that authenticates nodes to each other. Required unless all nodes are on loopback."),
     ours("cluster-secret-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret. It is read whenever this is set."),
     ours("cluster-secret-alternate", SettingKind::Text, "", Live)
         .concealed()
         .doc("A second secret that other nodes may have, while cluster-secret is being changed. Empty: none."),
     ours("cluster-secret-alternate-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
     ours("zone", SettingKind::Text, "default", Fixed)
-        .doc("What fails together with this node (a rack, a data centre): replicas are spread over zones."),
+        .doc("Failure domain of this node (a rack, a data centre). Replicas are spread over zones."),
     ours("weight", int(1, 10_000), "1", Fixed)
-        .doc("Share of the data that this node takes, against the weights of the others."),
+        .doc("This node's share of the data, relative to the weights of the other nodes."),
     ours("partitions", int(1, 16_384), "256", Fixed)
-        .doc("Pieces of the key space, a power of two; fixed when the cluster is made."),
+        .doc("Number of partitions of the key space, a power of two; fixed when the cluster is created."),
     ours("peer-timeout-ms", int(10, 600_000), "1000", Fixed)
-        .doc("Milliseconds that another node may take for an answer before the next one is asked."),
+        .doc("Milliseconds to wait for another node's response before trying the next node."),
     ours("failure-timeout-ms", int(100, 600_000), "2000", Fixed)
-        .doc("Milliseconds of silence after which another node is taken for dead."),
+        .doc("Milliseconds of silence after which another node is considered down."),
     ours("max-clock-skew-ms", int(1, 3_600_000), "500", Fixed)
-        .doc("Milliseconds by which another node's clock may be ahead; stamps further ahead are rejected."),
+        .doc("Milliseconds by which another node's clock may be ahead; timestamps further ahead are rejected."),
 ];
 
 const QUORUMS: &[Directive] = &[
@@ -360,29 +360,29 @@ const QUORUMS: &[Directive] = &[
     ours("read-quorum", int(1, 16), "2", Live)
         .cluster_wide()
         .reload(Reload::Quorums)
-        .doc("R: nodes that must answer a read, if a client asks for no other number."),
+        .doc("R: nodes that must answer a read, unless the client overrides it."),
     ours("write-quorum", int(1, 16), "2", Live)
         .cluster_wide()
         .reload(Reload::Quorums)
-        .doc("W: nodes that must have a write before it is acknowledged, if a client asks for no other number."),
+        .doc("W: nodes that must have a write before it is acknowledged, unless the client overrides it."),
     ours("write-zones", int(1, 15), "1", Live).cluster_wide().doc(
-        "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
-         the key's own nodes stand in.",
+        "Zones that must store a write before it is acknowledged, unless the client overrides it; capped at the number of \
+         zones of the key's owners.",
     ),
     ours("spread-coordinators", SettingKind::Bool, "no", Fixed).doc(
-        "Spreads the coordinators of partitions with the same owners over those owners: single keys use all machines, and \
-         transactions and scripts over several slots take longer. It holds for the cluster if one node has it, or a cluster-port.",
+        "Spread coordination over all owners: single-key commands use all machines, but transactions and scripts over \
+         several slots take longer. Applies to the whole cluster if any node sets this or cluster-port.",
     ),
     ours("read-leases", SettingKind::Bool, "yes", Live).cluster_wide().doc(
-        "A coordinator answers reads by itself while other nodes promise it to accept no other. When it fails, writes wait for up to \
-         250 ms, or a quarter of peer-timeout-ms if that is less.",
+        "A coordinator serves reads locally while it holds leases from the other owners. If the coordinator fails, writes \
+         wait for up to 250 ms, or a quarter of peer-timeout-ms if that is less.",
     ),
     ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
         .cluster_wide()
         .words_per_line(3)
         .reload(Reload::Quorums)
-        .doc("A database with an R and W of its own: number, R, W. May be repeated. Empty: no database has. No more nodes are \
-             asked than own its keys."),
+        .doc("Per-database quorums: database number, R, W. May be repeated. Empty: none. R and W are capped at the number of \
+             owners."),
     ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live)
         .cluster_wide()
         .reload(Reload::StrictDatabases)
@@ -393,24 +393,24 @@ const QUORUMS: &[Directive] = &[
 ];
 
 const DATA: &[Directive] = &[
-    ours("dir", SettingKind::Path, "data", Protected).doc("Directory of this node's data; made if missing. One node each."),
+    ours("dir", SettingKind::Path, "data", Protected).doc("Data directory; created if missing. Each node needs its own."),
     ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live)
         .cluster_wide()
         .reload(Reload::SyncPolicy)
         .doc(
-        "When writes are forced to disk: always (before they are acknowledged), everysec, no (as the system likes).",
+        "When writes are forced to disk: always (before they are acknowledged), everysec, no (left to the operating system).",
     ),
     ours("disk-free-min", bytes(0, LONG), "67108864", Live).doc(
-        "Room to be kept free on the disk, beside what merging needs: with less only deletions are taken in, with half of it \
-         nothing. 64mb means an eighth of a disk that is smaller than 512 MB. 0: no limit.",
+        "Disk space to keep free, beyond that needed for compaction. Below it only deletions are accepted; below half of it, \
+         no writes. On disks under 512 MB, 64mb means an eighth of the disk. 0: no limit.",
     ),
     ours("disk-stall-timeout", int(0, INT), "30", Live)
-        .doc("Seconds without progress of a write after which the disk is taken for broken. 0: never."),
+        .doc("Seconds without progress of a write after which the disk is considered failed. 0: never."),
     ours("scrub-interval", int(0, INT), "604800", Live)
         .doc("Seconds between two scrubs, which read all stored data in the background to find damage. 0: only on request."),
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
         .reload(Reload::Memory)
-        .doc("Memory of the process, 128mb at least; the data is on disk, see max-data. 0: a quarter of what there is."),
+        .doc("Memory limit of the process, at least 128mb; max-data limits the data on disk. 0: a quarter of available memory."),
     ours("max-data", SettingKind::BytesOrPercent, "0", Live)
         .cluster_wide()
         .doc("Data that each node may hold, before compression: a size, or a share of its disk such as 40%. 0: no limit."),
@@ -419,25 +419,25 @@ const DATA: &[Directive] = &[
         .doc("Which keys are evicted above max-data or on a nearly full disk, such as allkeys-lru. noeviction refuses writes."),
     ours("maxmemory-samples", int(1, INT), "5", Live)
         .cluster_wide()
-        .doc("Keys that are compared for each one that is evicted; more than 64 count as 64."),
+        .doc("Keys sampled for each eviction; capped at 64."),
     ours("lfu-log-factor", int(0, INT), "10", Live)
         .cluster_wide()
         .doc("How slowly the counter of a key's uses grows under an LFU policy."),
     ours("lfu-decay-time", int(0, INT), "1", Live)
         .cluster_wide()
-        .doc("Minutes after which all those counters fall by one. 0: never."),
+        .doc("Minutes after which LFU access counters are decremented. 0: never."),
     ours("max-in-flight", bytes(0, u64::MAX as i128), "0", Live)
-        .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: a quarter of maxmemory if that \
-              is set, else 60 % of what there is."),
+        .doc("Memory for requests and replies of 1 MB and more; requests beyond it are refused. 0: a quarter of maxmemory if \
+              that is set, else 60 % of available memory."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
     ours("dbfilename", SettingKind::Text, "dump.rdb", Protected)
         .doc("An RDB file in dir, which a new node loads if it founds a cluster. It is never written."),
     ours("appendonly", SettingKind::Bool, "no", Live)
-        .doc("Whether such a node loads Redis' AOF instead of its RDB file. Writes are stored either way."),
+        .doc("Whether a node that founds a cluster loads Redis' AOF instead of its RDB file. Writes are stored either way."),
     ours("appendfilename", SettingKind::Text, "appendonly.aof", Fixed)
-        .doc("The name of that AOF."),
+        .doc("Name of the Redis AOF to load at the first start."),
     ours("appenddirname", SettingKind::Text, "appendonlydir", Fixed)
-        .doc("The directory in dir that has its manifest and parts."),
+        .doc("Subdirectory of dir that holds the AOF's manifest and parts."),
     ours("aof-load-truncated", SettingKind::Bool, "yes", Live)
         .doc("Whether an AOF whose last command is cut off is loaded without that command."),
 ];
@@ -471,100 +471,100 @@ const BACKUPS: &[Directive] = &[
 
 const BACKGROUND: &[Directive] = &[
     ours("background-throttle", SettingKind::Bool, "yes", Live)
-        .doc("Hold back background work (syncs, hints, clean-ups) while clients' commands are slow."),
+        .doc("Throttle background work (syncs, hints, clean-ups) while clients' commands are slow."),
     ours("background-limit-ms", int(0, 600_000), "0", Live).doc(
-        "Milliseconds that 99 of 100 commands should not exceed. 0: twice what they take without background work, or three times \
-         and 10 where that does with a quarter of the processors.",
+        "Target p99 command latency in milliseconds. 0: twice the p99 without background work, relaxed to three times and at \
+         least 10 ms while that work uses under a quarter of the CPUs.",
     ),
     ours("background-floor", bytes(1024, LONG), "1048576", Live)
-        .doc("Bytes a second that background work may always take, so that it ends."),
+        .doc("Minimum bytes per second for background work, so that it always finishes."),
     ours("sync-interval-ms", int(100, 86_400_000), "10000", Fixed)
         .doc("Milliseconds within which each partition is compared with each of its other owners, if they are live."),
     ours("hint-limit", bytes(0, LONG), "1073741824", Live)
-        .doc("Most bytes of hints kept for owners that are away; beyond it they get whole regions back instead."),
+        .doc("Maximum bytes of hints kept for unreachable owners; beyond it they are repaired by syncing whole regions."),
 ];
 
 const CLIENTS: &[Directive] = &[
-    ours("maxclients", int(1, u32::MAX as i128), "10000", Live).doc("Clients that may be connected at once."),
-    ours("proto-max-bulk-len", bytes(MEBIBYTE, LONG), "536870912", Live).cluster_wide().doc("Longest argument of a request."),
+    ours("maxclients", int(1, u32::MAX as i128), "10000", Live).doc("Maximum number of connected clients."),
+    ours("proto-max-bulk-len", bytes(MEBIBYTE, LONG), "536870912", Live).cluster_wide().doc("Maximum size of one argument of a request."),
     ours("client-query-buffer-limit", bytes(MEBIBYTE, LONG), "1073741824", Live)
         .cluster_wide()
-        .doc("Most bytes of requests that may wait for one client."),
+        .doc("Maximum bytes of buffered requests per client."),
     ours("client-output-buffer-limit", SettingKind::Words(special::output_limits), OUTPUT_LIMITS, Live)
         .cluster_wide()
         .words_per_line(4)
-        .doc("Most bytes of replies that may wait for a client, by class: hard, soft, seconds above soft."),
+        .doc("Maximum bytes of buffered replies per client, by class: hard limit, soft limit, seconds above the soft limit."),
     ours("notify-keyspace-events", SettingKind::Words(special::keyspace_events), "", Live)
         .cluster_wide()
         .unsplit()
-        .doc("Which changes of keys are published to subscribers, as letters."),
+        .doc("Classes of keyspace events to publish, as letters."),
     ours("tracking-table-max-keys", int(0, LONG), "1000000", Live)
         .cluster_wide()
-        .doc("Most keys that a node remembers for client-side caching; beyond that it invalidates some. 0: no limit."),
+        .doc("Maximum number of keys that a node remembers for client-side caching; beyond that it invalidates some. 0: no limit."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .cluster_wide()
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it."),
     ours("stream-idmp-duration", int(1, 86_400), "100", Live)
         .cluster_wide()
-        .doc("Seconds for which a new stream recognises what an idempotent producer repeats; XCFGSET changes one stream."),
+        .doc("Seconds for which a new stream detects duplicates from an idempotent producer; XCFGSET changes one stream."),
     ours("stream-idmp-maxsize", int(1, 10_000), "100", Live)
         .cluster_wide()
-        .doc("How many entries of each idempotent producer a new stream recognises."),
+        .doc("Number of entries per idempotent producer that a new stream tracks to detect duplicates."),
     ours("redis-version", SettingKind::Choice(&["8.8", "7.2"]), "8.8", Fixed)
-        .doc("The version of Redis that clients and scripts are told; with 7.2, XINFO STREAM has only the fields of that one."),
+        .doc("Redis version reported to clients and scripts; with 7.2, XINFO STREAM returns only that version's fields."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
         .cluster_wide()
         .alias("hash-max-ziplist-entries")
-        .doc("Most fields of a hash that HSCAN returns at once and OBJECT ENCODING calls a listpack; 512 at most."),
+        .doc("Maximum number of fields of a hash that HSCAN returns at once and OBJECT ENCODING calls a listpack; 512 at most."),
     ours("hash-max-listpack-value", bytes(0, LONG), "64", Live)
         .cluster_wide()
         .alias("hash-max-ziplist-value")
-        .doc("Longest field or value of such a hash."),
+        .doc("Maximum length of a field or value in a hash that is treated as a listpack."),
     ours("set-max-intset-entries", int(0, LONG), "512", Live)
         .cluster_wide()
-        .doc("Most integers of a set that SSCAN returns at once and OBJECT ENCODING calls an intset; 512 at most."),
+        .doc("Maximum number of integers of a set that SSCAN returns at once and OBJECT ENCODING calls an intset; 512 at most."),
     ours("set-max-listpack-entries", int(0, LONG), "128", Live)
         .cluster_wide()
-        .doc("Most members of any other set that SSCAN returns at once; 512 at most."),
-    ours("set-max-listpack-value", int(0, LONG), "64", Live).cluster_wide().doc("Longest member of such a set."),
+        .doc("Maximum number of members of a non-integer set that SSCAN returns at once; 512 at most."),
+    ours("set-max-listpack-value", int(0, LONG), "64", Live).cluster_wide().doc("Maximum length of a member in a set that is treated as a listpack."),
     ours("zset-max-listpack-entries", int(0, LONG), "128", Live)
         .cluster_wide()
         .alias("zset-max-ziplist-entries")
-        .doc("Most members of a sorted set that ZSCAN returns at once; 512 at most."),
+        .doc("Maximum number of members of a sorted set that ZSCAN returns at once; 512 at most."),
     ours("zset-max-listpack-value", bytes(0, LONG), "64", Live)
         .cluster_wide()
         .alias("zset-max-ziplist-value")
-        .doc("Longest member of such a sorted set."),
+        .doc("Maximum length of a member in a sorted set that is treated as a listpack."),
     ours("busy-reply-threshold", int(0, LONG), "5000", Live)
         .cluster_wide()
         .alias("lua-time-limit")
-        .doc("Milliseconds that a script runs before clients that need its keys are told BUSY. 0: they wait."),
+        .doc("Milliseconds that a script runs before clients that need its keys receive BUSY. 0: they wait."),
     ours("script-timeout-ms", int(0, LONG), "60000", Live)
         .cluster_wide()
-        .doc("Milliseconds after which a script is ended, whatever it does about that. 0: never."),
+        .doc("Milliseconds after which a script is forcibly terminated. 0: never."),
     ours("shutdown-timeout", int(0, INT), "10", Live)
-        .doc("Seconds that a node may take to stop, most of them for clients that it told to go elsewhere. 0: none are told."),
+        .doc("Seconds allowed for shutdown, mostly to let notified clients move to other nodes. 0: clients are not notified."),
     ours("slowlog-log-slower-than", int(-1, LONG), "10000", Live)
         .reload(Reload::SlowLog)
         .alias("commandlog-execution-slower-than")
-        .doc("Microseconds from which a command is kept in the slow log. 0: every command. -1: none."),
+        .doc("Minimum duration in microseconds for a command to enter the slow log. 0: every command. -1: none."),
     ours("slowlog-trace", SettingKind::Bool, "no", Live)
         .reload(Reload::SlowLog)
         .doc(
-        "Keep with each slow command what became of it, step by step, for DYNAMO.SLOW. Costs every command a little.",
+        "Record an execution trace of each slow command, for DYNAMO.SLOW. Adds a small cost to every command.",
     ),
     ours("trace-collector", SettingKind::Text, "", Fixed)
         .doc("host:port of an OpenTelemetry collector that takes OTLP over HTTP, usually 127.0.0.1:4318. Empty: none."),
     ours("trace-one-in", int(0, LONG), "1000", Live)
         .reload(Reload::Tracing)
-        .doc("The collector gets one command in so many. 0: none."),
+        .doc("Send a trace of one in this many commands to the collector. 0: none."),
     ours("slowlog-max-len", int(0, LONG), "128", Live)
         .reload(Reload::SlowLog)
         .alias("commandlog-slow-execution-max-len")
         .doc("How many commands the slow log keeps."),
     ours("latency-monitor-threshold", int(0, LONG), "0", Live)
         .reload(Reload::LatencyMonitor)
-        .doc("Milliseconds from which LATENCY keeps what took long. 0: nothing."),
+        .doc("Minimum duration in milliseconds of the events that LATENCY records. 0: disabled."),
     ours("latency-tracking", SettingKind::Bool, "yes", Live)
         .doc("Show in INFO latencystats and LATENCY HISTOGRAM how long the calls of each command took."),
     ours("latency-tracking-info-percentiles", SettingKind::Words(special::percentiles), "50 99 99.9", Live)
@@ -587,7 +587,7 @@ const SECURITY: &[Directive] = &[
     ours("login-timeout", int(0, INT), "60", Live)
         .doc("Seconds after which a client that must log in, and has not, is disconnected. 0: never."),
     ours("maxclients-unauthenticated", int(1, INT), "1000", Live)
-        .doc("Clients that may be connected for more than a second without having logged in; of more the oldest go."),
+        .doc("Maximum number of clients that stay unauthenticated for over a second; beyond it the oldest are disconnected."),
     ours("enable-debug-command", SettingKind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
     ours("check-invariants", SettingKind::Bool, "no", Fixed)
@@ -599,12 +599,12 @@ const PORT_TLS: SettingKind = SettingKind::Choice(&["auto", "no", "yes", "option
 
 const TLS: &[Directive] = &[
     ours("tls-port", PORT, "0", Fixed)
-        .doc("Port for clients that speak TLS. With 'port 0' there are no others. 0: none."),
+        .doc("Port for TLS clients. With 'port 0', only TLS clients are served. 0: none."),
     ours("tls-cluster", REQUIREMENT, "no", Live).doc(
-        "TLS between nodes, with certificates on both sides. optional: where both can, while a cluster changes over.",
+        "TLS between nodes, with certificates on both sides. optional: used if both nodes support it, for migrating a cluster to TLS.",
     ),
     ours("cluster-port-tls", PORT_TLS, "auto", Live)
-        .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: as each client likes."),
+        .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: each client chooses."),
     ours("sentinel-port-tls", PORT_TLS, "auto", Live).doc("TLS on sentinel-port, with the values of cluster-port-tls."),
     ours("admin-port-tls", PORT_TLS, "auto", Live)
         .doc("HTTPS on admin-port, with the values of cluster-port-tls. Certificates of clients are not asked for."),
@@ -614,29 +614,29 @@ const TLS: &[Directive] = &[
     ours("tls-key-file-pass", SettingKind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
     ours("tls-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-key-file-pass."),
     ours("tls-client-cert-file", SettingKind::Text, "", Live)
-        .doc("The certificate that this node shows when it dials another. Empty: tls-cert-file."),
+        .doc("The certificate that this node presents when it connects to another node. Empty: tls-cert-file."),
     ours("tls-client-key-file", SettingKind::Text, "", Live).doc("The key of tls-client-cert-file."),
     ours("tls-client-key-file-pass", SettingKind::Text, "", Live)
         .concealed()
         .doc("Password of tls-client-key-file, if that is encrypted."),
     ours("tls-client-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-client-key-file-pass."),
-    ours("tls-ca-cert-file", SettingKind::Text, "", Live).doc("Authorities whose certificates clients and nodes may show."),
-    ours("tls-ca-cert-dir", SettingKind::Text, "", Live).doc("A directory of such authorities, after 'openssl rehash'."),
+    ours("tls-ca-cert-file", SettingKind::Text, "", Live).doc("File of the certificate authorities trusted to verify clients and nodes."),
+    ours("tls-ca-cert-dir", SettingKind::Text, "", Live).doc("Directory of trusted certificate authorities, prepared with 'openssl rehash'."),
     ours("tls-auth-clients", REQUIREMENT, "yes", Live)
-        .doc("Whether clients show a certificate: yes, no, optional (one that is shown must be good)."),
+        .doc("Whether clients must present a certificate: yes, no, optional (verified if presented)."),
     ours("tls-auth-clients-user", SettingKind::Choice(&["CN", "off"]), "off", Live)
         .doc("CN: a client is logged in as the user that its certificate's common name names."),
     ours("tls-protocols", SettingKind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
-    ours("tls-ciphersuites", SettingKind::Text, "", Live).doc("Suites of TLS 1.3, as OpenSSL lists them. Empty: all."),
+    ours("tls-ciphersuites", SettingKind::Text, "", Live).doc("TLS 1.3 cipher suites, in OpenSSL notation. Empty: all."),
     ours("tls-ciphers", SettingKind::Text, "", Live)
-        .doc("Suites of TLS 1.2, as OpenSSL lists them; those with ECDHE and GCM or ChaCha20 exist. Empty: all."),
+        .doc("TLS 1.2 cipher suites, in OpenSSL notation; ECDHE with GCM or ChaCha20 is supported. Empty: all."),
     ours("tls-prefer-server-ciphers", SettingKind::Bool, "no", Live)
-        .doc("Choose a suite by this node's order, not by the client's."),
+        .doc("Prefer this node's cipher suite order to the client's."),
     ours("tls-session-caching", SettingKind::Bool, "yes", Live)
         .doc("Let clients resume a session, which saves most of a handshake."),
     ours("tls-session-cache-size", int(0, INT), "20480", Live)
-        .doc("How many sessions are kept, up to a million. 0: that many."),
-    ours("tls-session-cache-timeout", int(0, INT), "300", Live).doc("Seconds for which a session is kept."),
+        .doc("Number of cached TLS sessions, up to a million. 0: a million."),
+    ours("tls-session-cache-timeout", int(0, INT), "300", Live).doc("Seconds for which a TLS session is cached."),
 ];
 
 const PROCESS: &[Directive] = &[
@@ -645,18 +645,18 @@ const PROCESS: &[Directive] = &[
     ours("logfile", SettingKind::Text, "", Fixed)
         .doc("File to log to, opened for each line so that it can be rotated. A relative path starts at dir, if that is set. Empty: standard output."),
     ours("log-format", SettingKind::Choice(LOG_FORMAT), "plain", Fixed)
-        .doc("plain, or legacy: lines as Redis writes them. json: one object a line. logfmt: as Valkey has it."),
+        .doc("Log format. plain or legacy: as in Redis. json: one object per line. logfmt: as in Valkey."),
     ours("pidfile", SettingKind::Text, "", Fixed)
         .doc("File that holds the process id while the node runs. A relative path starts at dir, if that is set. Empty: none."),
     ours("daemonize", SettingKind::Bool, "no", Fixed)
         .doc("Run in the background. The command that starts the node ends when it is ready. Not under systemd."),
     ours("supervised", SettingKind::Choice(SUPERVISED), "no", Fixed)
-        .doc("Who is told that the node is ready: systemd, or auto to find out from the environment."),
+        .doc("Supervisor to notify when the node is ready: systemd, or auto to detect it from the environment."),
     ours("io-threads", int(0, 128), "0", Fixed).doc(
         "Threads that serve clients and peers. 0: one for every two cores; more make commands wait for each other.",
     ),
     ours("exit-with-stdin", SettingKind::Bool, "no", Fixed)
-        .doc("Stop when the standard input closes: whoever started this node is gone.")
+        .doc("Stop when the standard input closes, which indicates that the parent process has exited.")
         .hidden(),
 ];
 

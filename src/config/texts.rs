@@ -103,7 +103,7 @@ impl Values {
                     decode(&std::fs::read(&path).map_err(|error| wrong(&error.to_string()))?);
                 let text = text.trim_end_matches(['\r', '\n']);
                 if text.is_empty() || text.contains(['\n', char::REPLACEMENT_CHARACTER]) {
-                    return Err(wrong("it must hold one line of UTF-8 text"));
+                    return Err(wrong("the file must hold one line of UTF-8 text"));
                 }
                 self.from_files
                     .insert(secret.name, Secret::new(text.to_owned()));

@@ -355,12 +355,12 @@ impl Config {
             (
                 self.read_quorum <= n,
                 "read-quorum",
-                format!("no more than replicas ({n}) can answer a read"),
+                format!("the read quorum cannot exceed replicas ({n})"),
             ),
             (
                 self.write_quorum <= n,
                 "write-quorum",
-                format!("no more than replicas ({n}) can acknowledge a write"),
+                format!("the write quorum cannot exceed replicas ({n})"),
             ),
             (
                 self.partitions.is_power_of_two(),
@@ -472,7 +472,7 @@ impl Config {
         let open = self.peer_bind.iter().find(|bind| !bind.is_loopback());
         if let Some(open) = open {
             let why = format!(
-                "nodes may be reached at {} only if there is a cluster-secret",
+                "listening for nodes on {} requires a cluster-secret",
                 open.host
             );
             return Err(Unfit::new("peer-bind", why));
@@ -739,7 +739,7 @@ mod tests {
             .why
         };
         assert!(why("strict-databases 16").contains("no database 16"));
-        assert!(why("strict-databases 1 all").contains("'all' is no database"));
+        assert!(why("strict-databases 1 all").contains("'all' is not a database"));
     }
 
     #[test]

@@ -243,43 +243,43 @@ macro_rules! families {
 use families;
 
 counts! {
-    FORWARDS = "redynamo_forwards_total", "Commands sent on to their coordinator.";
-    SECOND_HOPS = "redynamo_second_hops_total", "Of these, commands that had been sent on once before, by a node that did not know better.";
-    SLOT_REFRESHES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
-    TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections that were refused for their TLS, or for the lack of it.";
+    FORWARDS = "redynamo_forwards_total", "Commands forwarded to their coordinator.";
+    SECOND_HOPS = "redynamo_second_hops_total", "Commands forwarded a second time because the first node had outdated routing information.";
+    SLOT_REFRESHES = "redynamo_nudges_total", "MOVED replies sent to make cluster clients refresh their slot map.";
+    TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections refused because the TLS handshake failed or only one side used TLS.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
     LEASED_READS = "redynamo_leased_reads_total", "Quorum reads that their coordinator answered under leases, without asking a replica.";
     STREAM_BATCHES = "redynamo_stream_batches_total", "Batches of changes that replicas acknowledged.";
     STREAM_CHANGES = "redynamo_stream_changes_total", "Changes in the batches that replicas acknowledged.";
     LOCAL_STEPS = "redynamo_local_steps_total", "Commands, transactions and scripts that locked keys of this coordinator only.";
     SPANNING_STEPS = "redynamo_spanning_steps_total", "Commands, transactions and scripts that this node ran across coordinators.";
-    STEP_WAITS = "redynamo_step_waits_total", "Times that a step across coordinators, or a command with its own quorum, waited for locks here.";
-    STEP_RESTARTS = "redynamo_step_restarts_total", "Steps that started over because a key was locked or a coordinator changed.";
-    TAKEOVERS = "redynamo_takeovers_total", "Takeovers that this node began, each of one database in partitions with the same owners.";
+    STEP_WAITS = "redynamo_step_waits_total", "Times that a transaction across coordinators, or a command with its own quorum, waited for locks here.";
+    STEP_RESTARTS = "redynamo_step_restarts_total", "Commands, transactions and scripts restarted because a key was locked or a coordinator changed.";
+    TAKEOVERS = "redynamo_takeovers_total", "Coordinator takeovers started by this node, one per database and group of partitions with the same owners.";
     RESENT_COMMANDS = "redynamo_resent_commands_total", "Forwarded writes that were sent again because their coordinator failed before they committed.";
-    HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
-    HEDGES_WON = "redynamo_hedges_won_total", "Replicas asked in addition that answered while the slow one had not.";
+    HEDGED_READS = "redynamo_hedged_reads_total", "Hedged reads: extra requests sent because a replica was slow.";
+    HEDGES_WON = "redynamo_hedges_won_total", "Hedged reads that returned before the slow replica did.";
     READ_QUORUM_FAILURES = "redynamo_read_quorum_failures_total", "Reads refused because too few replicas answered.";
     WRITE_QUORUM_FAILURES = "redynamo_write_quorum_failures_total", "Writes refused because too few replicas were reachable.";
     UNKNOWN_OUTCOMES = "redynamo_unknown_outcomes_total", "Writes answered with an unknown outcome.";
-    HINTS_SENT = "redynamo_hints_sent_total", "Changes that a stand-in was told in place of an owner.";
+    HINTS_SENT = "redynamo_hints_sent_total", "Changes sent to a stand-in node because an owner was unavailable.";
     OVERLOADS = "redynamo_overloads_total", "Commands refused because too many were being coordinated.";
     TERMS_CLAIMED = "redynamo_terms_claimed_total", "Terms that this node claimed in order to coordinate a partition.";
-    DEPOSALS = "redynamo_deposals_total", "Writes of this node that met a later coordinator.";
-    CONFLICTS = "redynamo_conflicts_total", "Conditional writes of this node that met versions which it had not seen.";
-    EXPIRED_KEYS = "redynamo_expired_keys_total", "Keys deleted because their deadline had passed.";
-    EVICTED_KEYS = "redynamo_evicted_keys_total", "Keys that this node has evicted to make room, as their coordinator.";
-    GAPS = "redynamo_gaps_total", "Deltas that came before an earlier one of the same row.";
-    HINTS_SKIPPED = "redynamo_hints_skipped_total", "Deltas kept for an owner that is away without a hint, since there were too many or the delta was too large.";
-    HINTS_DELIVERED = "redynamo_hints_delivered_total", "Hints that their owners, back again, have acknowledged.";
-    REGIONS_GIVEN_BACK = "redynamo_regions_given_back_total", "Regions that owners have pulled from this node, which stood in, before it forgot them.";
-    SYNC_COMPARED_ROWS = "redynamo_sync_compared_rows_total", "Rows that were compared one by one with a peer, since something in their part of the hash tree differed.";
-    TRANSFERRED_PARTITIONS = "redynamo_transferred_partitions_total", "Partitions that this node has pulled in order to own them.";
-    TRANSFERRED_ROWS = "redynamo_transferred_rows_total", "Rows that came with them.";
-    LAYOUTS_REFUSED = "redynamo_layouts_refused_total", "Layouts that were proposed, and lost to another that somebody else proposed.";
-    SYNC_MISSED_ROWS = "redynamo_sync_missed_rows_total", "Rows that a comparison with a peer had not brought, as was seen before anything was concluded from it; it was begun anew.";
-    SYNCED_REGIONS = "redynamo_sync_regions_total", "Regions made equal with a peer.";
-    PEER_REQUESTS_REFUSED = "redynamo_peer_requests_refused_total", "Requests that were not sent to another node because too many waited for it.";
+    DEPOSALS = "redynamo_deposals_total", "Writes of this node that found that a newer coordinator had taken over.";
+    CONFLICTS = "redynamo_conflicts_total", "Conditional writes of this node that conflicted with versions it had not seen.";
+    EXPIRED_KEYS = "redynamo_expired_keys_total", "Keys deleted because they expired.";
+    EVICTED_KEYS = "redynamo_evicted_keys_total", "Keys that this node has evicted to free space, as their coordinator.";
+    GAPS = "redynamo_gaps_total", "Replicated changes that arrived out of order for their row.";
+    HINTS_SKIPPED = "redynamo_hints_skipped_total", "Changes stored for an unreachable owner without a hint, because of the hint limit or their size.";
+    HINTS_DELIVERED = "redynamo_hints_delivered_total", "Hints delivered to and acknowledged by their owners.";
+    REGIONS_GIVEN_BACK = "redynamo_regions_given_back_total", "Regions that this node held as a stand-in and dropped after their owners fetched them.";
+    SYNC_COMPARED_ROWS = "redynamo_sync_compared_rows_total", "Rows compared individually with a peer because their Merkle tree hashes differed.";
+    TRANSFERRED_PARTITIONS = "redynamo_transferred_partitions_total", "Partitions transferred to this node as their new owner.";
+    TRANSFERRED_ROWS = "redynamo_transferred_rows_total", "Rows received in partition transfers.";
+    LAYOUTS_REFUSED = "redynamo_layouts_refused_total", "Proposed layouts that were rejected in favour of a concurrent proposal.";
+    SYNC_MISSED_ROWS = "redynamo_sync_missed_rows_total", "Rows that a sync with a peer missed, causing the sync to restart.";
+    SYNCED_REGIONS = "redynamo_sync_regions_total", "Regions synchronized with a peer.";
+    PEER_REQUESTS_REFUSED = "redynamo_peer_requests_refused_total", "Requests to another node that were dropped because its queue was full.";
     PEER_INPUT_BYTES = "redynamo_peer_input_bytes_total", "Bytes received from other nodes.";
     PEER_OUTPUT_BYTES = "redynamo_peer_output_bytes_total", "Bytes sent to other nodes.";
     TRANSFER_BYTES = "redynamo_transfer_bytes_total", "Bytes of large values and messages that other nodes fetched in parts.";
@@ -288,97 +288,97 @@ counts! {
     VALUES_REPAIRED = "redynamo_values_repaired_total", "Damaged large values that were replaced with the copy of another owner.";
     STORES_REPLACED = "redynamo_stores_replaced_total", "Times that a damaged store was set aside, to be refilled from the other owners.";
     SCRUBBED_BYTES = "redynamo_scrubbed_bytes_total", "Stored bytes that were read to check them.";
-    LOG_LINES_LEFT_OUT = "redynamo_log_lines_left_out_total", "Lines that were not logged, since there were too many of their kind.";
-    CLOCK_SKEW_REJECTED = "redynamo_clock_skew_rejected_total", "Stamps of peers that lay too far ahead to be learned from.";
+    LOG_LINES_LEFT_OUT = "redynamo_log_lines_left_out_total", "Repeated log lines that were suppressed.";
+    CLOCK_SKEW_REJECTED = "redynamo_clock_skew_rejected_total", "Peer timestamps ignored because they were too far in the future.";
 }
 
 splits! {
-    ACCESS_DENIED = "redynamo_access_denied_total" "reason" ["auth", "command", "key", "channel", "database", "tls-cert"], "Logins that failed, and commands that users had no right to, by what was missing.";
-    REPAIRED_ROWS = "redynamo_repaired_rows_total" "cause" ["read", "sync", "hint", "gap"], "Rows that were behind and were made whole, by what showed it.";
-    SIBLINGS_MADE = "redynamo_siblings_made_total" "type" ["string", "hash", "set", "zset", "list", "stream"], "Rows of this node that went from one value, or none, to several, by what their key holds.";
-    ACKNOWLEDGEMENTS = "redynamo_acknowledgements_total" "by" ["coordinator", "owner", "stand-in", "uncounted"], "Replicas that had a write when it was answered, by who they are: the coordinator, another owner, a stand-in, or one that does not count in quorums.";
+    ACCESS_DENIED = "redynamo_access_denied_total" "reason" ["auth", "command", "key", "channel", "database", "tls-cert"], "Failed logins and commands denied by ACLs, by reason.";
+    REPAIRED_ROWS = "redynamo_repaired_rows_total" "cause" ["read", "sync", "hint", "gap"], "Stale rows that were repaired, by how they were detected.";
+    SIBLINGS_MADE = "redynamo_siblings_made_total" "type" ["string", "hash", "set", "zset", "list", "stream"], "Rows of this node that gained siblings (concurrent values), by key type.";
+    ACKNOWLEDGEMENTS = "redynamo_acknowledgements_total" "by" ["coordinator", "owner", "stand-in", "uncounted"], "Replicas that had stored a write when it was acknowledged, by role: coordinator, owner, stand-in, or excluded from quorums.";
 }
 
 times! {
     QUORUM_DURATION = "redynamo_quorum_duration_seconds" ["op", "replicas"],
         [&["read", "1"], &["read", "2"], &["read", "3"], &["read", "4+"], &["write", "1"], &["write", "2"], &["write", "3"], &["write", "4+"]],
         "Time that a coordinator waited for other replicas, by how many had to answer, itself included.";
-    REPLICA_DURATION = "redynamo_replica_duration_seconds" [], [&[]], "Time from the arrival of a coordinator's change at another replica until that has stored it.";
-    SYNC_DURATION = "redynamo_storage_sync_duration_seconds" [], [&[]], "Time that forcing the journal to disk took.";
+    REPLICA_DURATION = "redynamo_replica_duration_seconds" [], [&[]], "Time that a replica took to store a change after receiving it.";
+    SYNC_DURATION = "redynamo_storage_sync_duration_seconds" [], [&[]], "Duration of journal fsyncs.";
 }
 
 families! {
     BUILD_INFO: Gauge = "redynamo_build_info" ["version"], "Version of the program, in a label; always 1.";
-    NODE_INFO: Gauge = "redynamo_node_info" ["node_id", "node", "zone", "cluster"], "This node, in labels; always 1.";
-    READY: Gauge = "redynamo_ready" [], "1 if the node holds what it should and coordinates its partitions.";
+    NODE_INFO: Gauge = "redynamo_node_info" ["node_id", "node", "zone", "cluster"], "Identity of this node, in labels; always 1.";
+    READY: Gauge = "redynamo_ready" [], "1 if the node has caught up and coordinates its partitions.";
     WRITABLE: Gauge = "redynamo_writable" [], "1 if the node's store takes writes.";
 
-    COMMANDS: Counter = "redynamo_commands_total" ["cmd", "outcome"], "Commands by name and by what became of them: ok, error, or rejected before they ran.";
-    COMMAND_DURATION: Histogram = "redynamo_command_duration_seconds" ["class"], "Time from a command's turn to its reply, by what it does: read, write, other.";
-    ERRORS: Counter = "redynamo_error_replies_total" ["code"], "Error replies by their code; one that a script made up is other.";
+    COMMANDS: Counter = "redynamo_commands_total" ["cmd", "outcome"], "Commands by name and by outcome: ok, error, or rejected before they ran.";
+    COMMAND_DURATION: Histogram = "redynamo_command_duration_seconds" ["class"], "Time from the start of a command to its reply, by class: read, write, other.";
+    ERRORS: Counter = "redynamo_error_replies_total" ["code"], "Error replies by error code; custom codes from scripts count as other.";
     KEY_HITS: Counter = "redynamo_key_hits_total" [], "Keys that reads found.";
     KEY_MISSES: Counter = "redynamo_key_misses_total" [], "Keys that reads did not find.";
     SLOW_COMMANDS: Gauge = "redynamo_slow_log_entries" [], "Commands in the slow log.";
 
     CONNECTIONS: Gauge = "redynamo_connections" [], "Clients connected.";
-    CONNECTIONS_LIMIT: Gauge = "redynamo_connections_limit" [], "Clients that may be connected at once.";
+    CONNECTIONS_LIMIT: Gauge = "redynamo_connections_limit" [], "Maximum number of connected clients.";
     CONNECTIONS_ACCEPTED: Counter = "redynamo_connections_accepted_total" [], "Connections of clients that were accepted.";
     CERTIFICATE_EXPIRY: Gauge = "redynamo_tls_certificate_expiry_time_seconds" [], "When this node's certificate, its chain or its authority first expires, in seconds since the epoch; 0 without TLS.";
     PLAIN_LINKS: Gauge = "redynamo_unencrypted_links" [], "Connections from other nodes to this one that are not encrypted.";
-    CONNECTIONS_REJECTED: Counter = "redynamo_connections_rejected_total" [], "Connections of clients that were turned away.";
+    CONNECTIONS_REJECTED: Counter = "redynamo_connections_rejected_total" [], "Client connections that were rejected.";
     CLIENT_INPUT_BYTES: Counter = "redynamo_client_input_bytes_total" [], "Bytes received from clients.";
     CLIENT_OUTPUT_BYTES: Counter = "redynamo_client_output_bytes_total" [], "Bytes sent to clients.";
 
     BACKUP_AGE: Gauge = "redynamo_backup_age_seconds" [], "Time since this node's last verified backup began; since the node started if it has made none.";
-    BACKUP_AGE_LIMIT: Gauge = "redynamo_backup_age_limit_seconds" [], "Time since the last but one time of backup-schedule: a greater age means that a backup was missed; 0 without a schedule.";
+    BACKUP_AGE_LIMIT: Gauge = "redynamo_backup_age_limit_seconds" [], "Time since the second most recent scheduled backup time: a greater backup age means that a backup was missed; 0 without a schedule.";
     BACKUP_TIME: Gauge = "redynamo_backup_last_success_time_seconds" [], "When this node's last verified backup began, in seconds since the epoch; 0 if it has made none.";
     BACKUP_FAILED: Gauge = "redynamo_backup_failed" [], "1 if this node's latest attempt at a backup has failed.";
 
     NODES: Gauge = "redynamo_nodes" ["state"], "Members as this node sees them: live or down.";
     LONELY: Gauge = "redynamo_lonely" [], "1 if the node had live peers and now none of the other members answers.";
-    LAYOUT_DISPUTES: Gauge = "redynamo_layout_disputes" [], "Members that know the same members as this node and have another layout.";
-    REPLICAS: Gauge = "redynamo_replicas" [], "Owners that each key should have, but in databases with a number of their own.";
-    DATABASE_REPLICAS: Gauge = "redynamo_database_replicas" ["db"], "Owners that each key should have, by database.";
+    LAYOUT_DISPUTES: Gauge = "redynamo_layout_disputes" [], "Members that have the same member list as this node but a different layout.";
+    REPLICAS: Gauge = "redynamo_replicas" [], "Configured replicas per key, unless a database overrides it.";
+    DATABASE_REPLICAS: Gauge = "redynamo_database_replicas" ["db"], "Configured replicas per key, by database.";
     PARTITIONS: Gauge = "redynamo_partitions" ["role"], "Partitions that this node owns, and those that it coordinates.";
-    PARTITIONS_UNSETTLED: Gauge = "redynamo_partitions_unsettled" [], "Partitions that this node coordinates, but not on its own word yet.";
-    PARTITIONS_SHORT: Gauge = "redynamo_partitions_short" [], "Partitions of this node of which another owner is away or does not count: they have fewer copies than they should.";
-    PARTITIONS_WITHOUT_QUORUM: Gauge = "redynamo_partitions_without_quorum" [], "Of these, those that have fewer owners now than a write needs: strict writes are refused, others rest on stand-ins.";
+    PARTITIONS_UNSETTLED: Gauge = "redynamo_partitions_unsettled" [], "Partitions that this node coordinates but for which it must still consult the other owners first.";
+    PARTITIONS_SHORT: Gauge = "redynamo_partitions_short" [], "Under-replicated partitions of this node: another owner is down or excluded from quorums.";
+    PARTITIONS_WITHOUT_QUORUM: Gauge = "redynamo_partitions_without_quorum" [], "Partitions of this node with fewer available owners than the write quorum: strict writes fail, others use stand-ins.";
     LAYOUT_VERSION: Gauge = "redynamo_layout_version" [], "Version of the layout.";
-    LAYOUT_LATEST: Gauge = "redynamo_layout_latest_version" [], "Version of the latest layout that this node has heard of, in force or on its way there.";
-    TRANSFERS_LEFT: Gauge = "redynamo_transfer_partitions_left" [], "Partitions that this node has still to pull in order to own them.";
-    TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "How long that will take if it goes on as it did; 0 if nothing is left or nothing is known.";
-    LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions whose owners are to change and have not yet.";
+    LAYOUT_LATEST: Gauge = "redynamo_layout_latest_version" [], "Version of the latest layout known to this node, active or pending.";
+    TRANSFERS_LEFT: Gauge = "redynamo_transfer_partitions_left" [], "Partitions that remain to be transferred to this node.";
+    TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "Estimated time until partition transfers finish; 0 if done or unknown.";
+    LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions with a pending change of owners.";
 
-    THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Bytes a second that background work may take now.";
-    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for why background work may take that: idle, growing, latency, floor, listening, unlimited.";
-    THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Time that background work was held back for, all of it together.";
-    FOREGROUND: Gauge = "redynamo_foreground_p99_seconds" [], "What 99 of 100 commands did not exceed lately; 0 if there were few.";
-    FOREGROUND_CALM: Gauge = "redynamo_foreground_calm_p99_seconds" [], "The same without background work; 0 if that is not known.";
-    FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "What background work leaves to the foreground; 0 if that is not known.";
+    THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Current rate limit of background work, in bytes per second.";
+    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for the reason behind the current background rate limit: idle, growing, latency, floor, listening, unlimited.";
+    THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Total time for which background work was throttled.";
+    FOREGROUND: Gauge = "redynamo_foreground_p99_seconds" [], "Recent p99 command latency; 0 if there were too few commands.";
+    FOREGROUND_CALM: Gauge = "redynamo_foreground_calm_p99_seconds" [], "The p99 command latency without background work; 0 if unknown.";
+    FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "The p99 command latency above which background work is throttled; 0 if unknown.";
     COUNTED: Gauge = "redynamo_counted" [], "1 if this node counts in quorums: it has lost nothing and its store takes writes.";
-    AMNESIAC: Gauge = "redynamo_amnesiac" [], "1 if this node may have lost what it acknowledged and has not caught up yet.";
+    AMNESIAC: Gauge = "redynamo_amnesiac" [], "1 if this node may have lost acknowledged writes and has not caught up yet.";
     DAMAGED: Gauge = "redynamo_damaged" [], "Damaged files and large values that are not replaced yet. A store that is being refilled counts as one.";
     ALONE: Gauge = "redynamo_alone" [], "1 if there are other members and this node reaches none of them.";
-    HINTS_PENDING: Gauge = "redynamo_hints_pending" ["node"], "Changes kept for another node that is, or was, away.";
-    HINTS_BYTES: Gauge = "redynamo_hints_bytes" ["node"], "Bytes of changes kept for another node.";
-    HINTS_OLDEST: Gauge = "redynamo_hints_oldest_age_seconds" ["node"], "How long ago the oldest change was kept that another node has not got yet; 0 if there is none.";
-    UNVERIFIED_OLDEST: Gauge = "redynamo_unverified_oldest_age_seconds" [], "How long ago that pair of a partition and another owner was compared which was compared longest ago.";
-    UNVERIFIED_OVERDUE: Gauge = "redynamo_unverified_overdue" ["owner"], "Pairs of a partition and another owner, by whether that one is live or down, that were not compared within twice the time that is set.";
+    HINTS_PENDING: Gauge = "redynamo_hints_pending" ["node"], "Hints (changes) awaiting delivery to another node.";
+    HINTS_BYTES: Gauge = "redynamo_hints_bytes" ["node"], "Bytes of hints awaiting delivery to another node.";
+    HINTS_OLDEST: Gauge = "redynamo_hints_oldest_age_seconds" ["node"], "Age of the oldest undelivered hint; 0 if there is none.";
+    UNVERIFIED_OLDEST: Gauge = "redynamo_unverified_oldest_age_seconds" [], "Longest time since any partition was last compared with one of its other owners.";
+    UNVERIFIED_OVERDUE: Gauge = "redynamo_unverified_overdue" ["owner"], "Partition replicas not compared within twice sync-interval-ms, by whether their owner is live or down.";
     PEER_LIVE: Gauge = "redynamo_peer_live" ["node"], "1 if this node reaches another node.";
-    PEER_CLOCK_AHEAD: Gauge = "redynamo_peer_clock_offset_seconds" ["node"], "By how much another node's clock is ahead of this one's; below 0 it is behind. Right to within half a round trip.";
-    CLOCK_SKEW_LIMIT: Gauge = "redynamo_clock_offset_limit_seconds" [], "By how much another node's clock may be ahead before its stamps are rejected.";
-    PEER_PHI: Gauge = "redynamo_peer_phi" ["node"], "How unlikely another node's silence is, as a power of ten; from 8 on it is taken for away.";
-    PEER_ROUND_TRIP_MEAN: Gauge = "redynamo_peer_round_trip_mean_seconds" ["node"], "Time to an answer of another node lately, in the mean; 0 if it was not asked.";
-    PEER_ROUND_TRIP_P99: Gauge = "redynamo_peer_round_trip_p99_seconds" ["node"], "What 99 of 100 answers of another node did not exceed lately; 0 if it was hardly asked.";
+    PEER_CLOCK_AHEAD: Gauge = "redynamo_peer_clock_offset_seconds" ["node"], "Offset of another node's clock from this node's; negative if behind. Accurate to half a round trip.";
+    CLOCK_SKEW_LIMIT: Gauge = "redynamo_clock_offset_limit_seconds" [], "Maximum time by which another node's clock may be ahead before its timestamps are rejected.";
+    PEER_PHI: Gauge = "redynamo_peer_phi" ["node"], "Failure detector suspicion level (phi) of another node; at 8 or more the node is considered down.";
+    PEER_ROUND_TRIP_MEAN: Gauge = "redynamo_peer_round_trip_mean_seconds" ["node"], "Recent mean response time of another node; 0 if there were no requests.";
+    PEER_ROUND_TRIP_P99: Gauge = "redynamo_peer_round_trip_p99_seconds" ["node"], "Recent p99 response time of another node; 0 if there were too few requests.";
 
     KEYS: Gauge = "redynamo_keys" ["db"], "Keys of the whole cluster by database.";
-    KEYS_EXPIRING: Gauge = "redynamo_keys_expiring" ["db"], "Keys of the whole cluster that have a deadline, by database.";
-    SIBLING_KEYS: Gauge = "redynamo_sibling_keys" ["db"], "Keys of the whole cluster that have several values, by database.";
+    KEYS_EXPIRING: Gauge = "redynamo_keys_expiring" ["db"], "Keys of the whole cluster that have an expiry, by database.";
+    SIBLING_KEYS: Gauge = "redynamo_sibling_keys" ["db"], "Keys of the whole cluster that have siblings (concurrent values), by database.";
 
     IN_FLIGHT_BYTES: Gauge = "redynamo_in_flight_bytes" [], "Bytes of large requests, replies and messages in memory: see max-in-flight.";
     ROW_CACHE_BYTES: Gauge = "redynamo_row_cache_bytes" [], "Bytes of decoded rows kept in memory.";
     ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Reads that were answered from memory.";
-    ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Reads that the store had to answer.";
+    ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Reads that missed the row cache.";
     MEMORY_ALLOCATED: Gauge = "redynamo_memory_allocated_bytes" [], "Bytes that the program has allocated.";
 
     COMMIT_BATCHES: Counter = "redynamo_commit_batches_total" [], "Batches written to the store.";
@@ -394,23 +394,23 @@ families! {
     STORAGE_MEMTABLE_BYTES: Gauge = "redynamo_storage_memtable_bytes" [], "Bytes of rows in memory that are not in sorted files yet.";
     STORAGE_FLUSHES_PENDING: Gauge = "redynamo_storage_flushes_pending" [], "Full journals whose rows wait to be written into sorted files.";
     STORAGE_TABLES: Gauge = "redynamo_storage_tables" [], "Sorted files on disk.";
-    STORAGE_COMPACTIONS_RUNNING: Gauge = "redynamo_storage_compactions_running" [], "Compactions that run now.";
+    STORAGE_COMPACTIONS_RUNNING: Gauge = "redynamo_storage_compactions_running" [], "Compactions in progress.";
     STORAGE_COMPACTIONS: Counter = "redynamo_storage_compactions_total" [], "Compactions done.";
     STORAGE_COMPACTION_SECONDS: Fractions = "redynamo_storage_compaction_seconds_total" [], "Time spent compacting.";
-    STORAGE_CACHE_BYTES: Gauge = "redynamo_storage_cache_bytes" [], "Bytes in the store's cache of blocks.";
-    STORAGE_CACHE_LIMIT_BYTES: Gauge = "redynamo_storage_cache_limit_bytes" [], "Most bytes that the store's cache of blocks may take.";
+    STORAGE_CACHE_BYTES: Gauge = "redynamo_storage_cache_bytes" [], "Bytes in the block cache.";
+    STORAGE_CACHE_LIMIT_BYTES: Gauge = "redynamo_storage_cache_limit_bytes" [], "Capacity of the block cache in bytes.";
 
     DATA_BYTES: Gauge = "redynamo_data_bytes" [], "Bytes of the data that this node owns, before compression.";
-    DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "The bound on them: max-data, or less on a nearly full disk; 0 for none.";
+    DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "Limit on this node's data size: max-data, or less on a nearly full disk; 0 for none.";
     DISK_FREE_BYTES: Gauge = "redynamo_disk_free_bytes" [], "Bytes that are free on the disk of the data directory.";
-    DISK_SIZE_BYTES: Gauge = "redynamo_disk_size_bytes" [], "Bytes that the disk of the data directory has.";
-    DISK_LEAST_BYTES: Gauge = "redynamo_disk_free_limit_bytes" [], "With fewer bytes free than this the node takes in deletions only; with half of it nothing.";
+    DISK_SIZE_BYTES: Gauge = "redynamo_disk_size_bytes" [], "Size in bytes of the disk that holds the data directory.";
+    DISK_LEAST_BYTES: Gauge = "redynamo_disk_free_limit_bytes" [], "Free disk bytes below which the node accepts only deletions; below half of this, no writes.";
 
-    PROCESS_CPU_SECONDS: Fractions = "process_cpu_seconds_total" [], "Processor time in the program and in the kernel.";
+    PROCESS_CPU_SECONDS: Fractions = "process_cpu_seconds_total" [], "User and system CPU time.";
     PROCESS_RESIDENT_BYTES: Gauge = "process_resident_memory_bytes" [], "Resident memory.";
-    PROCESS_VIRTUAL_BYTES: Gauge = "process_virtual_memory_bytes" [], "Address space.";
+    PROCESS_VIRTUAL_BYTES: Gauge = "process_virtual_memory_bytes" [], "Virtual memory size.";
     PROCESS_OPEN_FDS: Gauge = "process_open_fds" [], "Open file descriptors.";
-    PROCESS_MAX_FDS: Gauge = "process_max_fds" [], "Most file descriptors that may be open.";
+    PROCESS_MAX_FDS: Gauge = "process_max_fds" [], "Maximum number of file descriptors that may be open.";
     PROCESS_START_SECONDS: Gauge = "process_start_time_seconds" [], "When the process started, since the epoch.";
 }
 

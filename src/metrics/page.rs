@@ -166,7 +166,11 @@ impl Default for MetricsPage {
 static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 
 fn check_kind(metric: &Metric, kind: MetricKind) {
-    check!(metric.kind == kind, "{} is of another kind", metric.name);
+    check!(
+        metric.kind == kind,
+        "metric {} has a different type",
+        metric.name
+    );
 }
 
 fn label_set(metric: &Metric, labels: &[impl AsRef<str>]) -> LabelSet {
@@ -176,7 +180,7 @@ fn label_set(metric: &Metric, labels: &[impl AsRef<str>]) -> LabelSet {
 fn key(metric: &Metric, labels: &[impl AsRef<str>]) -> Key {
     check!(
         metric.labels.len() == labels.len(),
-        "{} has other labels",
+        "metric {} has different labels",
         metric.name
     );
     let labels: Vec<Label> = metric

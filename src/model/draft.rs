@@ -502,24 +502,24 @@ impl Row {
         let is_issued = |dot: &Dot| dot.actor == actor && dot.counter <= counter;
         check!(
             self.made.iter().all(is_issued) && self.made.is_sorted_by(|a, b| a < b),
-            "a draft at {actor}:{counter} made {:?}",
+            "a pending write at {actor}:{counter} produced unexpected dots: {:?}",
             self.made
         );
         for dot in self.before.dots().filter(|dot| !self.cell.holds(*dot)) {
             check!(
                 self.superseded.contains(&dot),
-                "{dot} left its row, and is not named as superseded"
+                "version {dot} was removed from its row but is not marked as superseded"
             );
         }
         for dot in &self.superseded {
             check!(
                 !self.cell.holds(*dot),
-                "{dot} is named as superseded, and stays"
+                "version {dot} is marked as superseded but is still in its row"
             );
             // See rule 8 (client contexts).
             check!(
                 dot.actor != actor || is_issued(dot),
-                "{dot} is superseded before it was issued"
+                "version {dot} was superseded before it was issued"
             );
         }
         let versions = self.cell.versions().iter();
@@ -527,13 +527,13 @@ impl Row {
             let dot = version.dot;
             check!(
                 self.made.contains(&dot),
-                "{dot} entered its row, and is not named as new"
+                "version {dot} was added to its row but is not marked as new"
             );
             // See rule 3 (counters).
             if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
                     share.actor == actor && share.counter > forgot,
-                    "{dot} extends share {share}, of which others may know more"
+                    "version {dot} extends counter share {share}, which may be newer on other nodes"
                 );
             }
         }

@@ -119,7 +119,8 @@ impl Intent {
 
     /// Decodes the delta of each part. May block on disk for a large intent.
     pub fn deltas(&self) -> Result<Vec<Delta>, Fault> {
-        let invalid = || Fault::Store("an intent cannot be decoded".into());
+        let invalid =
+            || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
         let mut reader = Reader::new(load_open(body)?);
         let value = |_: &Bytes, piece: &Text| match piece.large() {

@@ -255,7 +255,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
     let moved = |count: u64, old: u64, new: u64| {
         check!(
             count >= old,
-            "a row leaves a key summary that has not counted it"
+            "a removed row was not counted in its key summary"
         );
         (count + new).saturating_sub(old)
     };

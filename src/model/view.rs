@@ -33,10 +33,10 @@ pub enum Fault {
     #[error("{0}")]
     NoWrites(String),
     /// The node cannot issue dots (write ids): it could not reserve more, or it needs a new actor id first.
-    #[error("no dots: {0}")]
+    #[error("cannot assign a version to the write: {0}")]
     NoDots(&'static str),
     /// The key holds a different type than the command expects.
-    #[error("another kind of value")]
+    #[error("the key holds a different type of value")]
     WrongKind,
     /// An element's name is too long for a row key.
     #[error("an element's name is too long")]
@@ -45,13 +45,13 @@ pub enum Fault {
     #[error("a large collection is still being counted")]
     Uncounted,
     /// The command will be restarted. Clients never see this error.
-    #[error("it has to start over")]
+    #[error("the command must be restarted")]
     Stopped,
     /// A large value exceeds the budget for in-flight data, or a command needs more memory than is free.
     #[error("{NO_MEMORY}")]
     NoMemory,
     /// A delta patches a version of this row that the replica lacks. None of the delta was applied.
-    #[error("the version that it changes is not here")]
+    #[error("the version to be modified is missing on this node")]
     NoBase(Bytes),
     /// A script has blocked these rows for too long. Holds the error message for waiting clients.
     #[error("{0}")]
@@ -71,7 +71,7 @@ impl From<NoHeadroom> for Fault {
 }
 
 /// The error message for refusing writes after a peer or client referred to a dot that this node has not issued.
-pub const UNISSUED: &str = "somebody names a change of this node that its disk does not have";
+pub const UNISSUED: &str = "a request refers to a write by this node that is missing from its disk";
 
 /// A lazy iterator over rows in order.
 pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
@@ -145,12 +145,16 @@ pub trait RowSource {
 
     /// Reads a small byte range of a paged value.
     fn read_pages(&mut self, _paged: &Paged, _range: Range<usize>) -> Result<Bytes, Fault> {
-        Err(Fault::Store("these rows have no pages".into()))
+        Err(Fault::Store(
+            "these rows do not support paged storage of large values".into(),
+        ))
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
     fn open_pages(&mut self, _paged: &Paged) -> Result<Text, Fault> {
-        Err(Fault::Store("these rows have no pages".into()))
+        Err(Fault::Store(
+            "these rows do not support paged storage of large values".into(),
+        ))
     }
 
     /// Returns the size thresholds for large values.
@@ -169,7 +173,9 @@ pub trait RowSource {
     /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns the context for issuing dots
     /// there.
     fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
-        Err(Fault::Store("these rows are of one region".into()))
+        Err(Fault::Store(
+            "these rows are limited to a single region".into(),
+        ))
     }
 
     /// Returns the keys of a database, and may stop once it has more than `most`. Returns `None` if this source cannot prevent

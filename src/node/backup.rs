@@ -298,7 +298,7 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     if files.is_empty() {
         Err(io::Error::new(
             io::ErrorKind::NotFound,
-            "no file of it is whole",
+            "the backup has no intact file",
         ))
     } else {
         Ok(files)

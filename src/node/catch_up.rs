@@ -120,7 +120,7 @@ impl CatchUp {
     /// Takes a new actor id and stops counting in quorums, because a peer has shown that this node's disk is outdated.
     async fn switch_actor(&self) -> bool {
         tracing::warn!(
-            "This node takes a new actor id and counts in no quorum until it has what others have"
+            "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
         self.core.set_ready(false);
         self.core
@@ -148,7 +148,7 @@ impl CatchUp {
         {
             Some(Ok(())) => true,
             Some(Err(error)) => {
-                tracing::warn!("no new actor id could be taken: {error}");
+                tracing::warn!("could not allocate a new actor id: {error}");
                 false
             }
             None => false,
@@ -249,7 +249,7 @@ impl CatchUp {
                     .sync_with(peer, &partitions, work)
                     .await;
                 if let Some(error) = &pulled.ended {
-                    tracing::debug!(%peer, %error, "a sync ended early");
+                    tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
                 }
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
@@ -343,10 +343,10 @@ impl CatchUp {
         let replica = self.core.replica().clone();
         match blocking(&*self.core.env, move || replica.identity().recovered()).await {
             Some(Ok(())) => tracing::info!(
-                "This node has again what it ever acknowledged, and counts in quorums"
+                "This node has recovered all acknowledged writes, and counts in quorums"
             ),
             Some(Err(error)) => {
-                tracing::warn!("that this node has recovered could not be written down: {error}")
+                tracing::warn!("could not record on disk that this node has recovered: {error}")
             }
             None => {}
         }
@@ -457,7 +457,7 @@ impl CatchUp {
                 .sync_with(peer, &mine, Work::Repair)
                 .await;
             if let Some(error) = pulled.ended {
-                tracing::debug!(%peer, %error, "a sync ended early");
+                tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
                 return false;
             }
             recollection.stand_ins.insert(peer);
@@ -478,7 +478,7 @@ impl CatchUp {
             return;
         }
         tracing::info!(
-            "Nobody is there to vouch for the actor id of this node: it takes a new one"
+            "No other node is available to confirm that this node's data is current: it takes a new actor id for its writes"
         );
         self.take_actor(false).await;
     }
@@ -507,7 +507,7 @@ impl CatchUp {
             && self.partitions_to_catch_up().0.is_empty()
             && !self.core.coordinator.given_leases().may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
-            tracing::info!("This node holds what it should and coordinates its partitions");
+            tracing::info!("This node has caught up and coordinates its partitions");
             // Notify the previous coordinator before claiming terms: two nodes that both act as coordinator keep deposing each
             // other.
             let this = self.clone();

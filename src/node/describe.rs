@@ -22,10 +22,10 @@ pub trait Describes: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoDescription {
     /// The member is considered down, and was not asked.
-    #[error("it is not reached")]
+    #[error("the node is unreachable")]
     Unreached,
     /// The member did not respond in time.
-    #[error("it takes too long")]
+    #[error("the request timed out")]
     Slow,
 }
 

@@ -213,7 +213,7 @@ impl Gossip {
         if disputes && disputed.insert(peer) {
             let name = self.core.name_of(peer);
             tracing::warn!(
-                "Node {name} ({peer}) knows the same members and has made another layout of them"
+                "Node {name} ({peer}) has the same member list as this node but a different layout"
             );
         }
         if !disputes {

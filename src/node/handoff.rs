@@ -222,7 +222,7 @@ impl Handoff {
         match self.core.replica().hints().forget(owner, &delivered) {
             Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
             Err(fault) => {
-                tracing::debug!(%owner, %fault, "delivered hints are still kept");
+                tracing::debug!(%owner, %fault, "could not delete delivered hints");
                 false
             }
         }

@@ -40,10 +40,10 @@ pub enum LayoutError {
     #[error("this node has not caught up with the others yet")]
     NotCaughtUp,
     /// This node has just started, and all peers still look dead.
-    #[error("this node has not looked yet who is live")]
+    #[error("this node has not yet checked which nodes are up")]
     LivenessUnknown,
     /// The staged changes would leave no member with a positive weight.
-    #[error("nobody would be left to own anything")]
+    #[error("no node would be left to own the data")]
     NoOwnersLeft,
     /// There are no staged changes to commit.
     #[error("nothing is staged")]
@@ -55,13 +55,13 @@ pub enum LayoutError {
     #[error("there is no member {0}")]
     NoMember(NodeId),
     /// The node to be removed still runs.
-    #[error("node {name} ({id}) is live: have it leave, or stop it first")]
+    #[error("node {name} ({id}) is live: use 'redynamo leave', or stop it first")]
     Live { name: String, id: NodeId },
     /// The node to be replaced has no place in the layout.
     #[error("the node to be replaced owns nothing: name the dead node first, then the new one")]
     NothingToReplace,
     /// The replacement is unknown, leaving or removed.
-    #[error("the node that is to take its place is no member")]
+    #[error("the replacement node is not a member")]
     NoReplacement,
     /// The staged changes cannot begin.
     #[error(transparent)]
@@ -674,7 +674,7 @@ fn propose(next: &mut Membership, subjects: &[Subject]) -> Result<(), LayoutErro
 
 fn log_proposal(next: &Layout) {
     tracing::info!(
-        "Layout {} ({:032x}) is on its way",
+        "Layout {} ({:032x}) is being applied",
         next.version(),
         next.hash()
     );

@@ -84,10 +84,10 @@ impl Chores {
                 .collect::<Vec<_>>()
             {
                 if let Err(fault) = self.purge(region).await {
-                    tracing::debug!(%region, %fault, "not purged");
+                    tracing::debug!(%region, %fault, "could not purge deleted rows");
                 }
                 if let Err(fault) = self.purge_keys(region, forgets).await {
-                    tracing::debug!(%region, %fault, "keys not purged");
+                    tracing::debug!(%region, %fault, "could not purge deleted keys");
                 }
             }
             sleep(REAP_PAUSE).await;
@@ -201,8 +201,8 @@ impl Chores {
                 Some(turn) => turn.await.unwrap_or(Ok(false)),
                 None => Ok(false),
             };
-            let has_more =
-                has_more.inspect_err(|fault| tracing::debug!(%fault, "no room reclaimed"));
+            let has_more = has_more
+                .inspect_err(|fault| tracing::debug!(%fault, "could not reclaim disk space"));
             sleep(if has_more == Ok(true) {
                 RECLAIM_PAUSES.0
             } else {

@@ -28,7 +28,7 @@ use crate::storage::{Change, Space};
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
 
 /// The shutdown message of a node that has left its cluster on request.
-const LEFT: &str = "this node has left its cluster: the others have what it had";
+const LEFT: &str = "this node has left its cluster: its data has moved to the other nodes";
 
 /// Why a node has stopped being a member.
 enum Departure {
@@ -135,7 +135,7 @@ impl Members {
         {
             metrics::LAYOUTS_REFUSED.increment();
             tracing::warn!(
-                "Two layouts {} were proposed: {:032x} is on its way, {:032x} is refused, and what it was made for is staged",
+                "Two layouts {} were proposed: {:032x} is being applied; {:032x} was rejected, and its changes are staged again",
                 won.version(),
                 won.hash(),
                 lost.hash(),
@@ -230,7 +230,9 @@ impl Members {
 
     fn mark_disk_outdated(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
-            tracing::warn!("Others know of a later life of this node than its disk does");
+            tracing::warn!(
+                "Other nodes know a later incarnation of this node: its data directory is out of date"
+            );
             self.core.catch_up_due.notify_one();
         }
     }
@@ -547,7 +549,7 @@ impl Members {
         let others = new.nodes.len().saturating_sub(1);
         if live(new) > 1 || others == 0 {
             if self.lonely.swap(false, Ordering::Relaxed) {
-                tracing::info!("This node is not alone any more");
+                tracing::info!("This node can reach other members again");
             }
         } else if live(old) > 1 && !self.lonely.swap(true, Ordering::Relaxed) {
             tracing::warn!("This node is alone: none of {others} other members answers");

@@ -91,7 +91,7 @@ impl Node {
                 true
             }
             Ok(Err(error)) => {
-                tracing::debug!(%error, "a row was not fetched");
+                tracing::debug!(%error, "could not fetch a missed row from another node");
                 false
             }
             Err(_) => false,

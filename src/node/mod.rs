@@ -256,10 +256,10 @@ fn trust_alone(replica: &Replica) {
     replica.identity().prove();
     if replica.identity().is_amnesiac() {
         tracing::warn!(
-            "This node may have lost what it acknowledged last, and there is nobody else who has it"
+            "This node may have lost its latest acknowledged writes, and no other node has a copy"
         );
         if let Err(error) = replica.identity().recovered() {
-            tracing::warn!("that it goes on could not be written down: {error}");
+            tracing::warn!("could not record on disk that this node resumes service: {error}");
         }
     }
 }

@@ -20,13 +20,13 @@ pub enum StoreKept {
     #[error("this node is the only owner of some keys")]
     SoleOwner,
     /// The membership is unknown, so an empty store could not rejoin the cluster.
-    #[error("no file NODE names other members")]
+    #[error("no NODE file lists other members")]
     NoMembers,
     /// The named owner is down, is refilling its store, or must replace its store first.
-    #[error("it waits for {0} to be up and ready")]
+    #[error("this node is waiting for {0} to be up and ready")]
     WaitsFor(String),
     /// The region has writes of which no other owner has a reliable copy.
-    #[error("no intact owner has all that it holds of {0}")]
+    #[error("no intact owner has a complete copy of this node's data in {0}")]
     OnlyCopy(Region),
 }
 

@@ -165,7 +165,7 @@ impl SyncSchedule {
         self.verified.state.lock().running = None;
         self.note_verified(peer, &pulled.partitions);
         if let Some(error) = &pulled.ended {
-            tracing::debug!(%peer, %error, "a sync ended early");
+            tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
         }
         pulled.ended.is_none()
     }

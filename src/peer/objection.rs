@@ -12,7 +12,7 @@ const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum Objection {
-    #[error("protocol version {0} is neither {VERSION} nor next to it")]
+    #[error("protocol version {0} is neither {VERSION} nor an adjacent version")]
     Version(u16),
     /// Both sides log this, so it names the node and the versions.
     #[error(
@@ -33,11 +33,11 @@ pub enum Objection {
     NameTaken { name: String, by: NodeId },
     #[error("the node at this address is {0}")]
     OtherMember(String),
-    #[error("this address leads to the dialling node itself")]
+    #[error("this address leads to the connecting node itself")]
     Itself,
-    #[error("the node at this address does not say who it is")]
+    #[error("the node at this address does not identify itself")]
     Unidentified,
-    #[error("node {id} was heard at {at} a moment ago, and may still run there")]
+    #[error("node {id} was seen at {at} a moment ago, and may still run there")]
     MayRunElsewhere { id: NodeId, at: String },
     /// Any objection but [`Objection::OtherCluster`], as the dialler receives it.
     #[error("{0}")]

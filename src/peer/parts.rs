@@ -46,7 +46,7 @@ codec! { String, |it, out| put_bytes(out, it.as_bytes()), |reader| reader.text()
 codec! { Kind, |it, out| out.put_u8(*it as u8), |reader| read_kind(reader.u8()?)? }
 codec! { ReplyShape, |it, out| out.put_u8(*it as u8), |reader| read_shape(reader)? }
 codec! { UserRecord, |it, out| out.put_slice(&it.encode()), |reader| UserRecord::read(reader)? }
-codec! { PeerRefusal, |it, out| it.to_string().put(out), |reader| PeerRefusal::of_text(reader.text()?) }
+codec! { PeerRefusal, |it, out| it.wire_text().put(out), |reader| PeerRefusal::of_text(reader.text()?) }
 codec!(
     BTreeSet<u16>,
     |it, out| Vec::from_iter(it.iter().copied()).put(out),

@@ -14,35 +14,35 @@ pub enum PeerRefusal {
     Stopping,
     #[error("you were removed from this cluster")]
     Removed,
-    #[error("it came when nobody waited for it any more")]
+    #[error("the request arrived after its deadline")]
     TooLate,
     #[error("a script holds these rows")]
     HeldByScript,
     #[error("this node does not know the command")]
     UnknownCommand,
-    #[error("that is no delta")]
+    #[error("the replicated change is malformed")]
     NoDelta,
-    #[error("too many changes wait here")]
+    #[error("too many changes are queued on the node")]
     TooManyChanges,
-    #[error("too many requests wait here")]
+    #[error("too many requests are queued on the node")]
     TooManyRequests,
-    #[error("that was too long ago")]
+    #[error("the reply to the earlier attempt has expired")]
     AnswerForgotten,
-    #[error("forgotten")]
+    #[error("the node has discarded the requested coordinator terms")]
     TermsForgotten,
-    #[error("not here")]
+    #[error("the node does not have the requested version")]
     DotMissing,
-    #[error("the place is lost")]
+    #[error("the blocked client has lost its place in the queue")]
     PlaceLost,
-    #[error("no users here")]
+    #[error("the node cannot serve ACL users")]
     NoUsers,
-    #[error("that is no backup's name")]
+    #[error("invalid backup name")]
     BadBackupName,
-    #[error("this reply is not kept")]
+    #[error("the node has discarded the requested reply")]
     ReplyNotKept,
-    #[error("it is not lent any more")]
+    #[error("the large value is no longer available for transfer")]
     LoanEnded,
-    #[error("what was lent makes no sense")]
+    #[error("the transferred data is malformed")]
     BadLoan,
     #[error("{0} does not exist here")]
     NoSuchRegion(Region),
@@ -79,6 +79,27 @@ impl PeerRefusal {
         PeerRefusal::Failed(error.to_string())
     }
 
+    /// Returns the text that identifies this refusal on the wire. Released nodes send and expect exactly these texts.
+    pub(super) fn wire_text(&self) -> String {
+        let text = match self {
+            PeerRefusal::TooLate => "it came when nobody waited for it any more",
+            PeerRefusal::NoDelta => "that is no delta",
+            PeerRefusal::TooManyChanges => "too many changes wait here",
+            PeerRefusal::TooManyRequests => "too many requests wait here",
+            PeerRefusal::AnswerForgotten => "that was too long ago",
+            PeerRefusal::TermsForgotten => "forgotten",
+            PeerRefusal::DotMissing => "not here",
+            PeerRefusal::PlaceLost => "the place is lost",
+            PeerRefusal::NoUsers => "no users here",
+            PeerRefusal::BadBackupName => "that is no backup's name",
+            PeerRefusal::ReplyNotKept => "this reply is not kept",
+            PeerRefusal::LoanEnded => "it is not lent any more",
+            PeerRefusal::BadLoan => "what was lent makes no sense",
+            _ => return self.to_string(),
+        };
+        text.to_owned()
+    }
+
     /// Parses a refusal from its text.
     pub(super) fn of_text(text: String) -> PeerRefusal {
         let regions = text.split(' ').filter_map(region_of);
@@ -87,7 +108,7 @@ impl PeerRefusal {
         let known = PeerRefusal::FIXED
             .into_iter()
             .chain(regional)
-            .find(|refusal| refusal.to_string() == text);
+            .find(|refusal| refusal.wire_text() == text);
         known.unwrap_or(PeerRefusal::Failed(text))
     }
 }

@@ -165,15 +165,15 @@ impl ApplyPath<'_> {
         let last = state.dot(state.counter);
         enforce!(
             counter >= last.counter,
-            "{region} counts back from {last} to {counter}"
+            "the write counter of {region} decreased from {last} to {counter}"
         );
         enforce!(
             counter == last.counter || state.clock.highest(last.actor) <= last.counter,
-            "{region} issues dots after {last}, and has seen later ones"
+            "{region} issues version numbers after {last}, but has already seen later ones"
         );
         check!(
             counter == last.counter || counter <= self.identity.ceiling(),
-            "{region} issues {counter}, beyond its lease"
+            "{region} issued version number {counter}, beyond its reserved range"
         );
         let mut gained = Gained::default();
         gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
@@ -302,7 +302,7 @@ impl ApplyPath<'_> {
                 new.chain(&change.superseded)
                     .all(|dot| state.clock.contains(*dot))
             }),
-            "{} has applied a delta, and lacks a dot of it",
+            "{} applied a change, but its clock lacks one of the change's versions",
             delta.region
         );
         // A duplicate delta also gets a commit ticket, because its first copy may not be committed yet.
@@ -455,7 +455,7 @@ impl ApplyPath<'_> {
             .filter(|tag| tag.role() != RowRole::Index);
         let (Some(token), Some(tag)) = (token, tag) else {
             return Err(Fault::Store(
-                "a row key of another region, or of no row that travels".into(),
+                "a row key belongs to another region, or to a row that is not replicated".into(),
             ));
         };
         Ok(RowUpdate {
@@ -681,7 +681,10 @@ impl ApplyPath<'_> {
 /// clock before its version deletes that version everywhere.
 fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gained: &[Dot]) {
     for dot in gained {
-        check!(!state.clock.contains(*dot), "{region} gains {dot} twice");
+        check!(
+            !state.clock.contains(*dot),
+            "{region} added version {dot} twice"
+        );
     }
     let mut gained = Gained::from_slice(gained);
     gained.sort_unstable();
@@ -689,7 +692,7 @@ fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gai
         for dot in after.dots().filter(|dot| !before.holds(*dot)) {
             check!(
                 gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
-                "{dot} enters a row of {region}, and not its clock"
+                "version {dot} was added to a row of {region} but not to its clock"
             );
             // See rule 2 (range tombstones).
             check!(
@@ -697,7 +700,7 @@ fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gai
                     .clear
                     .as_ref()
                     .is_some_and(|clear| clear.contains(dot)),
-                "{dot} enters a row of {region} after it was cleared"
+                "version {dot} was added to a row of {region} after it was cleared"
             );
         }
     }

@@ -89,7 +89,7 @@ impl Replica {
             for dot in cell.dots() {
                 check!(
                     state.clock.contains(dot),
-                    "{dot} is stored in {region}, and is not in its clock"
+                    "version {dot} is stored in {region} but is missing from its clock"
                 );
             }
             self.apply_path().take_in(&mut derived, row, cell);
@@ -103,22 +103,22 @@ impl Replica {
         let (counted, stored) = (counts(state), counts(&derived));
         check!(
             counted == stored,
-            "{region} counts {counted:?}, and stores {stored:?}"
+            "the counters of {region} show {counted:?}, but storage holds {stored:?}"
         );
         check!(
             state.tree.root() == derived.tree.root(),
-            "the Merkle tree of {region} is not that of its rows"
+            "the Merkle tree of {region} does not match its rows"
         );
         check!(
             state.size == derived.size,
-            "{region} counts {:?}, and stores {:?}",
+            "the counters of {region} show {:?}, but storage holds {:?}",
             state.size,
             derived.size
         );
         // See rule 10 (expiry).
         check!(
             state.expiry_index.sum() == derived.expiry_index.sum(),
-            "the deadlines of {region} are not those of its rows"
+            "the expiry index of {region} does not match its rows"
         );
         for of_key in rows.chunk_by(|_, next| !RowKey::is_head(&next.0)) {
             self.audit_key(region, of_key);
@@ -172,7 +172,7 @@ impl Replica {
         );
         check!(
             counted == stored,
-            "a key of {region} counts {counted:?}, and stores {stored:?}"
+            "the counters of a key in {region} show {counted:?}, but storage holds {stored:?}"
         );
         check!(
             to_index.iter().all(|(row, _)| indexed.contains(row)),

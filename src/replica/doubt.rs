@@ -24,7 +24,9 @@ impl Identity {
             return Ok(());
         }
         if state.actor.is_some_and(|actor| self.doubt(actor)) {
-            tracing::warn!("{UNISSUED}: this node gives no dots until it has taken a new actor id");
+            tracing::warn!(
+                "{UNISSUED}: this node cannot coordinate writes until it has taken a new actor id"
+            );
         }
         Err(Fault::NoDots(UNISSUED))
     }

@@ -127,7 +127,7 @@ impl Hints {
             ControlFlow::Continue(())
         })?;
         if odd {
-            return Err(StoreError::Damaged("a hint makes no sense".into()));
+            return Err(StoreError::Damaged("a stored hint is malformed".into()));
         }
         Ok(Hints {
             store,
@@ -310,7 +310,7 @@ impl Inner {
         let HintStats { count, bytes, .. } = queue.stats;
         check!(
             queue.entries.is_empty() == (count == 0) && (count == 0) == (bytes == 0),
-            "{count} hints of {bytes} bytes are counted for {owner}, and others are kept"
+            "{count} hints of {bytes} bytes are counted for {owner}, which does not match the stored hints"
         );
         queue.stats.oldest_ms = queue.entries.front().map_or(0, |entry| entry.ms);
     }

@@ -237,22 +237,24 @@ impl Identity {
     pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let incarnation = self.incarnation();
         if incarnation.actor != actor {
-            return Err(Fault::NoDots("this node is taking a new actor"));
+            return Err(Fault::NoDots("this node is switching to a new actor id"));
         }
         if incarnation.doubted.load(Ordering::Acquire) {
             return Err(Fault::NoDots(
-                "somebody knows a change of this node that its disk does not have",
+                "a write by this node is known elsewhere but missing from its disk",
             ));
         }
         if !incarnation.proven.load(Ordering::Acquire) {
             return Err(Fault::NoDots(
-                "the others have not been asked yet what they know of this node",
+                "this node has not yet verified its state with the other nodes",
             ));
         }
         if counter <= incarnation.ceiling.load(Ordering::Acquire) {
             Ok(())
         } else {
-            Err(Fault::NoDots("the lease is being renewed"))
+            Err(Fault::NoDots(
+                "this node is reserving a new range of version numbers",
+            ))
         }
     }
 
@@ -361,7 +363,7 @@ impl Identity {
         // The next incarnation starts above this ceiling, so lowering it would reuse dots.
         enforce!(
             ceiling >= self.ceiling().max(incarnation.floor),
-            "the dot lease falls to {ceiling}"
+            "the limit of reserved version numbers decreased to {ceiling}"
         );
         Mark {
             actor: incarnation.actor,
@@ -427,19 +429,19 @@ fn why_amnesiac(
 ) -> &'static str {
     match known {
         Some(mark) if mark.may_have_lost_unsynced_writes(boot) => {
-            "the machine may have gone down before all was synced: this node catches up with the others first"
+            "the machine may have gone down before all writes were synced: this node catches up with the others first"
         }
         Some(_) => {
-            "this node had lost something and ended before it had caught up: it catches up with the others first"
+            "this node lost data and stopped before it had caught up: it catches up with the others first"
         }
         None if mark.is_some() => {
             "the data directory was copied or moved from elsewhere: this node takes a new actor id"
         }
         None if given.has_rows => {
-            "the data directory has rows but no mark: this node takes a new actor id"
+            "the data directory has rows but no MARK file: this node takes a new actor id"
         }
         None => {
-            "the cluster knows this node, and its data directory is empty: it fetches what it had"
+            "the cluster knows this node, and its data directory is empty: it fetches its data from the other nodes"
         }
     }
 }
@@ -449,13 +451,14 @@ fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     match store.get(Space::Node, LAST_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
         _ => Err(StoreError::Damaged(
-            "rows are missing that were there when the node stopped, at the end of the last segment in journal/".into(),
+            "rows that existed at shutdown are missing at the end of the last segment in journal/"
+                .into(),
         )),
     }
 }
 
 fn damaged(error: &DecodeError) -> StoreError {
-    StoreError::Damaged(format!("the durable mark: {error}").into())
+    StoreError::Damaged(format!("cannot read the MARK file of the data directory: {error}").into())
 }
 
 #[cfg(test)]
@@ -510,7 +513,7 @@ mod tests {
             ..Mark::read(store.mark().unwrap().unwrap()).unwrap()
         };
         let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
-        assert!(why(7).contains("had lost something"), "killed");
+        assert!(why(7).contains("lost data and stopped"), "killed");
         assert!(why(8).contains("machine"), "started anew");
         assert!(why(0).contains("machine"), "nobody knows");
     }

@@ -55,8 +55,11 @@ impl IntentLog {
         pages: Arc<Pages>,
         intake: Arc<IntakeGate>,
     ) -> Result<IntentLog, StoreError> {
-        let damaged =
-            |_: DecodeError| StoreError::Damaged("an intent or a fence cannot be decoded".into());
+        let damaged = |_: DecodeError| {
+            StoreError::Damaged(
+                "a stored transaction record (intent or fence) cannot be decoded".into(),
+            )
+        };
         let mut state = State::default();
         for (key, record) in store.range(Space::Node, STEP_KEYS.start, STEP_KEYS.end, usize::MAX)? {
             let name = key.slice(FENCES.len().min(key.len())..);

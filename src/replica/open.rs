@@ -154,11 +154,11 @@ impl Replica {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
             let region = region_of_record(&key).ok_or_else(|| {
-                ReplicaOpenError::Damaged("a clock that belongs to no region".into())
+                ReplicaOpenError::Damaged("a stored clock belongs to no region".into())
             })?;
             self.must_know(region)?;
             let state = RegionState::of_record(record).map_err(|error| {
-                ReplicaOpenError::Damaged(format!("the clock of {region}: {error}"))
+                ReplicaOpenError::Damaged(format!("cannot read the clock of {region}: {error}"))
             })?;
             states.insert(region, state);
         }
@@ -187,7 +187,7 @@ impl Replica {
             });
             if let Err(error) = read {
                 damage = Some(ReplicaOpenError::Damaged(format!(
-                    "the notes of batch {batch}: {error}"
+                    "cannot read the metadata of batch {batch}: {error}"
                 )));
             }
         })?;
@@ -201,7 +201,7 @@ impl Replica {
             Err(ReplicaOpenError::Database(region.db.0))
         } else {
             Err(ReplicaOpenError::Damaged(format!(
-                "a clock of {region}, which cannot be"
+                "a clock is stored for {region}, which does not exist"
             )))
         }
     }
@@ -248,7 +248,9 @@ impl Replica {
 
     /// Adds a stored row to the Merkle tree and counts. Returns its latest timestamp.
     fn scan_row(&self, row: &[u8], raw: &[u8]) -> Result<Stamp, Fault> {
-        let odd = || Fault::Store("a stored row lies outside of this configuration".into());
+        let odd = || {
+            Fault::Store("a stored row is outside the configured databases or partitions".into())
+        };
         let token = RowKey::token_of(row).ok_or_else(odd)?;
         let region = Region {
             db: Db(row.first().copied().unwrap_or_default()),

@@ -240,10 +240,13 @@ impl RegionState {
         // See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
             match &clear {
-                Some(clear) => check!(clear.covers(former), "a range tombstone shrinks"),
+                Some(clear) => check!(
+                    clear.covers(former),
+                    "the range covered by a deletion marker (range tombstone) has shrunk"
+                ),
                 None => enforce!(
                     self.hidden_until.is_none() && self.clock.covers(former),
-                    "a range tombstone goes while it still hides something"
+                    "a range tombstone was removed while it still covers rows"
                 ),
             }
         }
@@ -343,11 +346,11 @@ impl RegionState {
         // Operations on the whole region must wait until a reservation ends.
         check!(
             (self.incarnation, self.under) == (part.incarnation, part.under),
-            "a region was dropped or cleared during a reservation"
+            "a region was dropped or cleared while a large write had reserved it"
         );
         check!(
             self.actor != part.actor || self.counter >= part.counter,
-            "a reservation issued dots that were not set aside"
+            "a large write used version numbers that it had not reserved"
         );
         self.clock.join(&part.clock);
         if part.learned != NOTHING_LEARNED {
@@ -358,7 +361,7 @@ impl RegionState {
             let sum = of(&self.counts) + of(&part.counts);
             check!(
                 sum >= of(before),
-                "a reservation removed rows that were not counted"
+                "a large write removed rows that were not counted"
             );
             sum.saturating_sub(of(before))
         };
@@ -613,7 +616,7 @@ pub fn makes_siblings(before: &Cell, after: &Cell) -> bool {
 fn moved(count: u64, old: bool, new: bool) -> u64 {
     check!(
         count > 0 || !old,
-        "a key leaves a region that has not counted it"
+        "a removed key was not counted in its region"
     );
     (count + u64::from(new)).saturating_sub(u64::from(old))
 }

@@ -238,7 +238,7 @@ impl StepEvaluator<'_> {
         }
         enforce!(
             changes.is_empty(),
-            "a step changes a region that it does not hold"
+            "a transaction changed a region that it has not locked"
         );
         let ticket = self.apply_path.commit_together(drafts)?;
         Ok(last.map(|last| StepCommit { last, ticket }))

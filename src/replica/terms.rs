@@ -123,7 +123,7 @@ impl TermTable {
             let known = terms.get(usize::from(partition.0));
             enforce!(
                 known.is_some_and(|known| known < term),
-                "the term of {partition:?} falls from {known:?} to {term:?}"
+                "the term of {partition:?} decreased from {known:?} to {term:?}"
             );
         }
         let ticket = self.intake.submit(news.iter().map(change), &[])?;
@@ -154,7 +154,9 @@ fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreErr
         ControlFlow::Continue(())
     })?;
     if odd {
-        Err(StoreError::Damaged("a term makes no sense".into()))
+        Err(StoreError::Damaged(
+            "a stored coordinator term is malformed".into(),
+        ))
     } else {
         Ok(terms)
     }

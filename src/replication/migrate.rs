@@ -45,7 +45,9 @@ impl Coordinator {
                 fingerprint: fingerprint.clone(),
             })),
             _ if done.reply == Reply::Nil => Ok(None),
-            _ => Err(Finished::not_done("a dump was expected")),
+            _ => Err(Finished::not_done(
+                "unexpected internal reply: a DUMP payload was expected",
+            )),
         }
     }
 
@@ -63,8 +65,9 @@ impl Coordinator {
                 vec![dumped.key.clone(), dumped.fingerprint.clone()],
             )
             .await;
-        let done =
-            done.map_err(|_| Finished::unknown("a key is at the target and may still be here"))?;
+        let done = done.map_err(|_| {
+            Finished::unknown("a key was copied to the target and may still exist on this server")
+        })?;
         if done.reply != Reply::Int(1) {
             return Ok(None);
         }

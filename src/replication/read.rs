@@ -433,7 +433,7 @@ impl QuorumReader {
                 .iter()
                 .position(|responders| *responders == peer)
             {
-                tracing::trace!(%peer, "a version has arrived since a peer was asked");
+                tracing::trace!(%peer, "a newer version arrived after the peer was queried");
                 question.responders.remove(at);
                 self.ask_it(question, peer);
             }

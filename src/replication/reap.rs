@@ -171,8 +171,9 @@ impl Reaper<'_> {
             let strays = &strays;
             async move {
                 let reaped = self.reap_region(view, region, now, strays).await;
-                reaped.inspect_err(|fault| tracing::debug!(%region, %fault, "not reaped"))
-                    == Ok(true)
+                reaped.inspect_err(
+                    |fault| tracing::debug!(%region, %fault, "could not delete expired data"),
+                ) == Ok(true)
             }
         });
         stream::iter(reaped)

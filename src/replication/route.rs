@@ -191,7 +191,7 @@ impl Coordinator {
                 self.writer
                     .start_write(view, region, task, write, || Router(self.clone()))
             }),
-            _ => Started::Done(Finished::not_done("this command concerns no key")),
+            _ => Started::Done(Finished::not_done("this command has no key")),
         }
     }
 
@@ -230,7 +230,7 @@ impl Coordinator {
         let time_limit = self.timeout + self.timeout_for(&task.args);
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
-        let misanswered = || Finished::unknown("the coordinator answered something else");
+        let misanswered = || Finished::unknown("the coordinator sent an unexpected reply");
         while let Some(node) = match only {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),

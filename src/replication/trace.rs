@@ -200,40 +200,50 @@ impl Coordinator {
     fn describe(&self, step: &Step) -> String {
         let name = |node: &NodeId| self.name_of(*node);
         match step {
-            Step::Begins => "has waited for its turn".to_owned(),
+            Step::Begins => "has waited in the queue".to_owned(),
             Step::Coordinates(partition) => format!("coordinates partition {}", partition.0),
             Step::Participant(node) => format!("locks and reads keys at {}", name(node)),
             Step::Prepared(parts) => format!("commits in {parts} partitions"),
-            Step::SendsOn(node) => format!("sends it on to {}", name(node)),
+            Step::SendsOn(node) => format!("forwards the command to {}", name(node)),
             Step::Elsewhere(traced) => traced.what.clone(),
-            Step::Away(node) => format!("goes on without {}, which is away", name(node)),
+            Step::Away(node) => format!("continues without {}, which is down", name(node)),
             Step::Locked => "holds the lock of the region".to_owned(),
-            Step::Evaluated => "has evaluated it".to_owned(),
-            Step::Replicates(0) => "hands the change to its store".to_owned(),
-            Step::Replicates(1) => "hands the change to its store and tells another".to_owned(),
+            Step::Evaluated => "has evaluated the command".to_owned(),
+            Step::Replicates(0) => "submits the change to its store".to_owned(),
+            Step::Replicates(1) => "submits the change to its store and 1 other replica".to_owned(),
             Step::Replicates(others) => {
-                format!("hands the change to its store and tells {others} others")
+                format!("submits the change to its store and {others} other replicas")
             }
             Step::Stored => "its store has the change".to_owned(),
             Step::Has(node, None) => format!("{} has the change", name(node)),
             Step::Has(node, Some(owner)) => {
-                format!("{} has the change, for {}", name(node), name(owner))
+                format!(
+                    "{} has the change, on behalf of {}",
+                    name(node),
+                    name(owner)
+                )
             }
-            Step::Refused(node) => format!("{} does not count, or did not take it", name(node)),
+            Step::Refused(node) => format!(
+                "{} rejected the change or is excluded from the quorum",
+                name(node)
+            ),
             Step::ResolvesConflict => {
-                "thinks again: somebody else wrote, or coordinates".to_owned()
+                "retries after a concurrent write or a coordinator change".to_owned()
             }
             Step::Claims(partition) => {
-                format!("claims partition {} and hears the others", partition.0)
+                format!(
+                    "claims partition {} and queries the other replicas",
+                    partition.0
+                )
             }
             Step::Asks(node) => format!("asks {}", name(node)),
-            Step::Leased => "holds leases, and asks nobody".to_owned(),
-            Step::Hedges => "has waited long enough and asks one more".to_owned(),
+            Step::Leased => "holds read leases, and reads locally".to_owned(),
+            Step::Hedges => "queries one more replica because a reply is late".to_owned(),
             Step::Answered(node) => format!("{} has answered", name(node)),
-            Step::Repairs(node) => format!("repairs what differed from {}", name(node)),
+            Step::Repairs(node) => format!("repairs rows that differ from {}", name(node)),
             Step::Leaves(node) => format!("does not wait for {}", name(node)),
-            Step::Enough(1) => "has heard enough: 1 replica".to_owned(),
-            Step::Enough(replicas) => format!("has heard enough: {replicas} replicas"),
+            Step::Enough(1) => "has reached the quorum: 1 replica".to_owned(),
+            Step::Enough(replicas) => format!("has reached the quorum: {replicas} replicas"),
         }
     }
 }
@@ -328,7 +338,7 @@ mod tests {
         let steps = vec![TracedStep {
             at_us: 12,
             node: "n".into(),
-            what: "has evaluated it".into(),
+            what: "has evaluated the command".into(),
         }];
         for reply in [
             Reply::Nil,

@@ -119,7 +119,10 @@ fn decode_value(frame: Bytes) -> io::Result<Reply> {
 
 /// Returns the error for bytes that are not the expected reply.
 pub fn not_a_reply() -> Error {
-    Error::new(ErrorKind::InvalidData, "this is no answer of a node")
+    Error::new(
+        ErrorKind::InvalidData,
+        "the reply is not from a redynamo node",
+    )
 }
 
 #[cfg(test)]

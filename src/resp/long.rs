@@ -72,7 +72,7 @@ pub enum ReadProgress {
 
 /// A reply ended short of the count in its header, so the connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a reply broke off: {0}")]
+#[error("a reply was interrupted: {0}")]
 pub struct Broken(pub String);
 
 impl ReplyShape {
@@ -272,7 +272,7 @@ impl Long {
                 }
                 (Some(item), _) => {
                     let Some(after) = left.checked_sub(self.shape.size_of(&item)) else {
-                        return Err(Broken("it is longer than was said".into()));
+                        return Err(Broken("the reply is longer than announced".into()));
                     };
                     if let Some(resume) = &mut rest.resume {
                         resume.sent.add(&item);

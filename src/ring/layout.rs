@@ -443,7 +443,7 @@ impl Layout {
                     .skip(at)
                     .all(|&later| used(at, zone) <= used(at, later));
                 ensure(first, || {
-                    format!("partition {partition} goes back to a zone before it has seen all")
+                    format!("partition {partition} reuses a zone before all zones are used")
                 })?;
             }
         }
@@ -463,7 +463,10 @@ impl Layout {
             // balance.
             let fair = even.allows(coordinated) || !self.replicas.own().is_empty();
             ensure(fair, || {
-                format!("{} coordinates {coordinated} of {owned}", node.id)
+                format!(
+                    "{} coordinates {coordinated} of its {owned} partitions",
+                    node.id
+                )
             })?;
         }
         Ok(())

@@ -63,7 +63,7 @@ impl ClosableStore {
     ) -> Result<T, StoreError> {
         match self.inner.load().as_ref() {
             Some(store) => call(&***store),
-            None => Err(StoreError::Failed("it is being opened again".into())),
+            None => Err(StoreError::Failed("the store is being reopened".into())),
         }
     }
 }

@@ -89,9 +89,9 @@ async fn ask_seeds(
                         .await
                         .unwrap_or_else(|| format!("{error}; start that node, or correct 'join'")),
                 },
-                Err(_) => what_is_at(seed)
-                    .await
-                    .unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned()),
+                Err(_) => what_is_at(seed).await.unwrap_or_else(|| {
+                    "the node does not answer; it may still be joining the cluster".to_owned()
+                }),
             };
             if logged.get(seed) != Some(&why) {
                 logged.insert(seed, why.clone());
@@ -105,7 +105,7 @@ async fn ask_seeds(
                 return None;
             }
             let why = format!(
-                "Not founding a cluster yet: {count} of the {} nodes in 'join' said that they have none, and \
+                "Not founding a cluster yet: {count} of the {} nodes in 'join' reported that they have no cluster, and \
                      'found-by-majority' needs {needed}. Start the others with that setting",
                 config.join.len()
             );
@@ -134,7 +134,7 @@ async fn what_is_at(address: &str) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "this is a port {port}: nodes are joined at their port for nodes, which is the client port plus 10000"
+        "this is a port {port}: 'join' needs the peer port, which is the client port plus 10000"
     ))
 }
 
@@ -175,7 +175,7 @@ pub async fn search(introduction: &Introduction, node: &Node) -> bool {
 /// Dials all addresses that `name` resolves to.
 async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool {
     let Ok(Ok(addresses)) = timeout(DIAL_TIMEOUT, lookup_host(name)).await else {
-        tracing::debug!(%name, "not resolved");
+        tracing::debug!(%name, "could not resolve an address");
         return false;
     };
     let greeting = &introduction.hello(node);

@@ -98,7 +98,7 @@ pub fn random() -> u64 {
     let mut bytes = [0; 8];
     // Ids would not be unique without system randomness, so a failure is fatal.
     getrandom::fill(&mut bytes).unwrap_or_else(|error| {
-        tracing::error!("the system gives no random numbers: {error}");
+        tracing::error!("could not get random numbers from the system: {error}");
         std::process::abort()
     });
     u64::from_be_bytes(bytes)

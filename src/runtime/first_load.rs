@@ -75,9 +75,15 @@ impl FirstLoad {
     pub(super) fn prepare(config: &Config) -> Result<Option<FirstLoad>, StartError> {
         let files = &config.redis_files;
         let (chosen, why_not_the_other) = if files.uses_aof {
-            (find_aof(config), "with 'appendonly yes' only an AOF is")
+            (
+                find_aof(config),
+                "with 'appendonly yes' only an AOF is loaded",
+            )
         } else {
-            (find(config, &files.rdb), "that needs 'appendonly yes'")
+            (
+                find(config, &files.rdb),
+                "loading an AOF needs 'appendonly yes'",
+            )
         };
         if chosen.is_none() || !files.uses_aof && find_aof(config).is_some() {
             skip(config, why_not_the_other);

@@ -100,7 +100,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
     // Persist the conflict, or a restarted node would serve clients until the other cluster contacts it.
     let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
     if let Err(error) = store.write(vec![rival], Durability::Synced) {
-        tracing::warn!("it could not be noted where the other cluster is: {error}");
+        tracing::warn!("could not record the address of the other cluster: {error}");
     }
     Halt::Failed(two_truths(
         config,
@@ -112,7 +112,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
 /// Requests a restart to join the cluster that claims this node. The node must hold no client writes.
 pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
     tracing::warn!(
-        "Nothing was written here: this node begins anew, and joins {} ({})",
+        "This node holds no data: it discards its own cluster, and joins {} ({})",
         claim.at,
         claim.clusters
     );
@@ -133,9 +133,9 @@ pub fn two_truths(
     held: &str,
 ) -> StartError {
     StartError(format!(
-        "This node is in two clusters ({clusters}): it founded one of its own, in {dir}, which holds {held}, and belongs to that of \
-         {at}. It does not serve both. To have it join that one, move {dir} away and start it with '--join {at}'; to keep what it \
-         has, give it another 'cluster-name', and no 'join' that leads there",
+        "This node is in two clusters ({clusters}): it founded one of its own, in {dir}, which holds {held}, and is also a \
+         member of the cluster at {at}. It cannot serve both. To join that cluster, move {dir} away and start it with \
+         '--join {at}'; to keep its data, give it another 'cluster-name', and remove that cluster from 'join'",
         dir = config.dir.display()
     ))
 }
@@ -155,7 +155,7 @@ pub fn restart(config: &Config, join: Option<String>) -> StartError {
         .map(|program| Command::new(program).args(arguments).exec())
         .unwrap_or_else(|error| error);
     StartError(format!(
-        "This program could not be started anew: {error}; start it again"
+        "The process could not restart itself: {error}; start it again"
     ))
 }
 
@@ -232,7 +232,7 @@ impl Introduction {
                 return claim;
             }
             tracing::warn!(
-                "Two clusters know this node, and both have others: {}, at {}",
+                "This node is a member of two clusters, and both have other members: {}, at {}",
                 claim.clusters,
                 claim.at
             );

@@ -55,7 +55,7 @@ fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
         let still = disk.check(now, &committer);
         if still >= limit && !committer.has_failed() {
             committer.halt(&format!(
-                "the disk has done nothing for {} s",
+                "the disk has made no progress for {} s",
                 still.as_secs()
             ));
         }
@@ -67,7 +67,9 @@ fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
         }
         if serving.check(now, u64::MAX, beats + worked) >= limit + ORDERLY_EXIT_TIMEOUT {
             let dir = settings.config().dir.display().to_string();
-            tracing::error!("The disk of {dir} holds all threads that serve: this process ends");
+            tracing::error!(
+                "All worker threads are blocked on the disk of {dir}: the process exits"
+            );
             std::process::exit(1);
         }
     }

@@ -57,7 +57,7 @@ pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
             ),
             Err(kept) => format!(
                 "{damaged}. It is left as it is, since {kept}. Restore all of it from a backup, or move it away: a new node \
-             fetches what others have. See {DAMAGE_HELP}"
+             fetches the data from the other nodes. See {DAMAGE_HELP}"
             ),
         },
     )
@@ -150,7 +150,7 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
         tracing::warn!("{}", next_step(dir));
         replica
             .committer()
-            .halt("it is damaged, and is being replaced");
+            .halt("the store is damaged, and is being replaced");
     }
     Ok(())
 }

@@ -150,9 +150,7 @@ impl Keeper {
         let count = metrics::LOG_LINES_LEFT_OUT.get();
         let more = count.saturating_sub(std::mem::replace(&mut self.left_out, count));
         if more > 0 {
-            tracing::info!(
-                "{more} lines were left out of this log, since there were too many of their kind"
-            );
+            tracing::info!("{more} repeated log lines were suppressed");
         }
     }
 
@@ -188,13 +186,12 @@ impl Keeper {
             return;
         }
         match next {
-            Intake::All => tracing::info!(
-                "There is room on the disk again: {} are free",
-                mb(room.free)
-            ),
-            Intake::Leaving => tracing::warn!("This node leaves the quorums: {why}"),
-            Intake::Removals => tracing::warn!("Nothing but deletions is taken in: {why}"),
-            Intake::Nothing => tracing::warn!("No changes are taken in: {why}"),
+            Intake::All => {
+                tracing::info!("Disk space is available again: {} are free", mb(room.free))
+            }
+            Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
+            Intake::Removals => tracing::warn!("Only deletions are accepted: {why}"),
+            Intake::Nothing => tracing::warn!("No writes are accepted: {why}"),
         }
         (self.intake, self.intake_since) = (next, Instant::now());
         if next == Intake::All {
@@ -206,7 +203,9 @@ impl Keeper {
     /// Opens the store again as soon as the disk takes writes.
     async fn recover(&mut self, failure: &StoreError) -> Result<(), StartError> {
         let (began, old) = (Instant::now(), self.current.get());
-        tracing::error!("{failure}. Reads go on; it is opened again when the disk takes writes");
+        tracing::error!(
+            "{failure}. Reads continue; the store is reopened when the disk accepts writes"
+        );
         let again = self
             .recovered
             .is_some_and(|recovered| recovered.elapsed() < WELL);
@@ -226,7 +225,7 @@ impl Keeper {
             match self.open_again(&old).await {
                 Ok(node) => break node,
                 Err(error) if tries == TRIES => return Err(error),
-                Err(error) => tracing::warn!("The store does not open: {error}"),
+                Err(error) => tracing::warn!("The store cannot be opened: {error}"),
             }
             tries += 1;
             sleep(PROBE_PAUSE.0).await;
@@ -249,7 +248,7 @@ impl Keeper {
         loop {
             let left = self.open.committing.iter().all(JoinHandle::is_finished);
             if !left && began.elapsed() > STORE_CLOSE_TIMEOUT {
-                return Err(self.lost("a write to it does not return"));
+                return Err(self.lost("a write to the store is hanging"));
             }
             let dir = self.dir();
             let writes = self
@@ -263,7 +262,7 @@ impl Keeper {
             match writes {
                 Some(Ok(())) if left && has_room => return Ok(()),
                 Some(Err(error)) => tracing::debug!(%error, "the disk takes no writes"),
-                _ => tracing::debug!(left, has_room, "the disk is not well yet"),
+                _ => tracing::debug!(left, has_room, "the disk has not recovered yet"),
             }
             sleep(PROBE_PAUSE.0).await;
         }
@@ -274,7 +273,7 @@ impl Keeper {
         let closing = tokio::task::spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
         match timeout(STORE_CLOSE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
-            _ => Err(self.lost("it cannot be closed")),
+            _ => Err(self.lost("the store cannot be closed")),
         }
     }
 
@@ -363,7 +362,7 @@ fn open(
     let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
             // After a failed sync, the disk may have lost earlier writes.
-            tracing::error!("The store has lost what was committed: this node counts again when others have told it");
+            tracing::error!("The store has lost committed writes: this node is excluded from quorums until it has recovered them from other nodes");
             replica.identity().take_actor(ActorId(random()), true).map_err(StartError::because)?;
         }
         let committing = start_committing(replica.committer())?;

@@ -319,7 +319,7 @@ impl Link {
                     let ended = self
                         .carry_on(connection, &target, &introduction.policy)
                         .await;
-                    tracing::debug!(peer = %id, ?ended, "link ended");
+                    tracing::debug!(peer = %id, ?ended, "peer connection closed");
                     self.state.lock().fall();
                     current.get().gossip.broke(id);
                     if began.elapsed() >= RETRY.1 {
@@ -340,7 +340,7 @@ impl Link {
                     self.give_up(&current.get(), id);
                 }
                 Err(error) => {
-                    tracing::debug!(peer = %id, %error, "no link");
+                    tracing::debug!(peer = %id, %error, "could not connect to a peer");
                     self.give_up(&current.get(), id);
                 }
             }

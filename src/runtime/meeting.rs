@@ -42,7 +42,7 @@ pub const STRANGER: ErrorKind = ErrorKind::Unsupported;
 
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
-#[error("it has no cluster either")]
+#[error("that node has no cluster either")]
 pub struct NoCluster(NodeId);
 
 impl NoCluster {
@@ -248,7 +248,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let member = greeting
         .member
         .clone()
-        .ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is no member"))?;
+        .ok_or_else(|| Error::new(ErrorKind::NotFound, "this node is not a cluster member"))?;
     let Introduction {
         cluster_name,
         policy,
@@ -269,7 +269,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let (nonce, proof) = match receive(&mut stream, &mut input).await? {
         HandshakeStep::Challenge { nonce, proof } => (nonce, proof),
         HandshakeStep::Refused(why) => return Err(objected(&why)),
-        _ => return Err(refusal("an unexpected step")),
+        _ => return Err(refusal("unexpected handshake message")),
     };
     let proved = policy
         .secrets()
@@ -309,7 +309,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
             HandshakeStep::NoCluster(id) => return Err(Error::other(NoCluster(id))),
             HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
             HandshakeStep::Refused(why) => return Err(objected(&why)),
-            _ => return Err(refusal("an unexpected step")),
+            _ => return Err(refusal("unexpected handshake message")),
         }
     }
 }
@@ -404,7 +404,7 @@ pub async fn accept(
         ))
     } else {
         Err(refusal(
-            "it will come back under the id of the member of its name",
+            "the node will reconnect with the id of the member that has its name",
         ))
     }
 }
@@ -436,7 +436,7 @@ async fn receive_hello(
     let said = receive_frame(stream, input).await?;
     match HandshakeStep::read(said.clone()).map_err(invalid)? {
         HandshakeStep::Hello(hello) => Ok((hello, said)),
-        _ => Err(refusal("an unexpected step")),
+        _ => Err(refusal("unexpected handshake message")),
     }
 }
 
@@ -482,7 +482,7 @@ async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Re
             return Ok(frame.body);
         }
         if input.len() > MAX_STEP_BYTES {
-            return Err(refusal("a handshake step is too long"));
+            return Err(refusal("a handshake message is too long"));
         }
         if stream.read_buf(input).await? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());

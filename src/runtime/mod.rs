@@ -364,14 +364,14 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     tracing::info!("User requested shutdown...");
     node.stop();
     if let Err(fault) = replica.checkpoint() {
-        tracing::warn!("clocks were not written: {fault}");
+        tracing::warn!("could not save the version clocks: {fault}");
     }
     replica.committer().stop();
     let until = Instant::now() + COMMITTER_STOP_TIMEOUT;
     while replica.committer().has_failed() && !open.committing.iter().all(JoinHandle::is_finished) {
         if Instant::now() > until {
             return Err(StartError(
-                "not stopped in order: a write to the disk does not return".to_owned(),
+                "unclean shutdown: a write to the disk is hanging".to_owned(),
             ));
         }
         std::thread::sleep(CHECK_INTERVAL);
@@ -381,7 +381,7 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     });
     match replica.retire() {
         Ok(()) => tracing::info!("redynamo is now ready to exit, bye bye..."),
-        Err(error) => return Err(StartError(format!("not stopped in order: {error}"))),
+        Err(error) => return Err(StartError(format!("unclean shutdown: {error}"))),
     }
     Ok(())
 }
@@ -533,7 +533,7 @@ impl Whoami {
             {
                 return Err(give_up_store(
                     config,
-                    "all rows are missing, though it was used before",
+                    "all rows are missing, though the directory was used before",
                 ));
             }
             None => new_id(store)?,
@@ -601,8 +601,9 @@ async fn members(
         .map_err(|error| unreadable(config, &error))?;
     if let Some(raw) = stored {
         let mut reader = crate::base::codec::Reader::new(raw);
-        let mut membership = Membership::read(&mut reader)
-            .map_err(|error| give_up_store(config, format!("the members: {error}")))?;
+        let mut membership = Membership::read(&mut reader).map_err(|error| {
+            give_up_store(config, format!("cannot read the member list: {error}"))
+        })?;
         note_fixed(config, &membership);
         if membership.present().all(|member| member.id == me.id) {
             check_alone(store, config, introduction, &membership, &me, &seeds.others).await?;
@@ -715,7 +716,7 @@ fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Membe
     match membership.named(&me.name) {
         Some(former) if !membership.members.contains_key(&me.id) => {
             tracing::info!(
-                "This node takes the place of member {} of its name, without its data",
+                "This node takes the place of member {} with the same name, without that member's data",
                 former.id
             );
             keep_id(store, former.id)?;

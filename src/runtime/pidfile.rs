@@ -27,7 +27,7 @@ impl Drop for PidFile {
         if fs::read_to_string(&self.0).is_ok_and(|found| found == content())
             && let Err(error) = fs::remove_file(&self.0)
         {
-            tracing::info!("PID file {} stays: {error}", self.0.display());
+            tracing::info!("Could not remove PID file {}: {error}", self.0.display());
         }
     }
 }

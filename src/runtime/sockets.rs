@@ -50,7 +50,7 @@ impl Listeners {
                 Err(error) if !config.needs_admin_port => {
                     let url = config.metrics_url().unwrap_or_default();
                     tracing::warn!(
-                        "There is nothing at {url}, nor /health and /ready: {error}. Set admin-port to a free one"
+                        "Cannot serve {url}, /health or /ready: {error}. Set admin-port to a free port"
                     );
                     Vec::new()
                 }
@@ -144,7 +144,7 @@ fn bind_all(
             Err(error) => {
                 let cure = match error.kind() {
                     std::io::ErrorKind::AddrInUse => {
-                        "stop what listens there, or choose another port"
+                        "stop the process that uses the port, or choose another port"
                     }
                     std::io::ErrorKind::PermissionDenied => "choose a port above 1023",
                     _ => "set 'bind' to an address of this machine",

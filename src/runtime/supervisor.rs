@@ -45,7 +45,9 @@ impl Supervisor {
                 address(socket).map_or(Supervisor::Nobody, Supervisor::Systemd)
             }
             (Supervised::Upstart, _) => {
-                tracing::info!("supervised upstart: upstart is not told anything, only systemd is");
+                tracing::info!(
+                    "supervised upstart: upstart is not supported; only systemd is notified"
+                );
                 Supervisor::Nobody
             }
             _ => Supervisor::Nobody,
@@ -74,7 +76,7 @@ impl Supervisor {
         if let Supervisor::Systemd(address) = self
             && let Err(error) = send(address, state)
         {
-            tracing::warn!("the supervisor was not told: {error}");
+            tracing::warn!("could not notify the supervisor: {error}");
         }
     }
 }

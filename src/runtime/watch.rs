@@ -124,23 +124,20 @@ impl DiskNeeds {
     pub fn complaint(&self, free: u64) -> String {
         if self.is_congested {
             return format!(
-                "too many tables wait to be merged, which takes up to {} of the disk, and {} are free",
+                "too many tables wait to be merged, which needs up to {} of disk space, and {} are free",
                 mb(self.merging),
                 mb(free)
             );
         }
         let part = if self.least < self.set {
-            format!(
-                ", of which an eighth of the disk counts, {}",
-                mb(self.least)
-            )
+            format!(", capped at an eighth of the disk, {}", mb(self.least))
         } else {
             String::new()
         };
         let work = self.unwritten.saturating_add(self.merging);
         format!(
-            "only {} of the disk are free, and {} should be: 'disk-free-min' is {}{part}, and {} are for writing out and merging \
-             what is stored",
+            "only {} of the disk are free, and {} are required: 'disk-free-min' is {}{part}, and {} are for flushes and \
+             compaction",
             mb(free),
             mb(self.all().saturating_add(self.least / 4)),
             mb(self.set),
@@ -262,7 +259,7 @@ mod tests {
             let needs = DiskNeeds::of(set, 1 << 40, &usage);
             assert_eq!(needs.intake(60 * MIB, Intake::Removals), Intake::Nothing);
             let said = needs.complaint(60 * MIB);
-            assert!(said.contains("merged, which takes up to 90.0 MB"), "{said}");
+            assert!(said.contains("merged, which needs up to 90.0 MB"), "{said}");
         }
     }
 
@@ -297,7 +294,7 @@ mod tests {
         };
         let said = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
         assert!(
-            said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB should be"),
+            said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB are required"),
             "{said}"
         );
         assert!(
@@ -308,9 +305,7 @@ mod tests {
         assert_eq!(small.all(), 13 * MIB);
         let said = small.complaint(MIB);
         assert!(
-            said.contains(
-                "'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 10.0 MB"
-            ),
+            said.contains("'disk-free-min' is 64.0 MB, capped at an eighth of the disk, 10.0 MB"),
             "{said}"
         );
     }

@@ -61,7 +61,7 @@ async fn exchange(
         match parse(&input) {
             Parsed::Whole(request) => break server.answer(request).await,
             Parsed::Refused(status) => {
-                break response(status, "this is not a request that is served here\n", false);
+                break response(status, "unsupported request\n", false);
             }
             Parsed::Partial => {
                 let room = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
@@ -82,7 +82,11 @@ impl Server {
     async fn answer(self: &Arc<Self>, HttpRequest { method, path }: HttpRequest<'_>) -> Vec<u8> {
         let head_only = method == "HEAD";
         if !head_only && method != "GET" {
-            return response(Status::NotAllowed, "GET and HEAD are served here\n", false);
+            return response(
+                Status::NotAllowed,
+                "only GET and HEAD are supported\n",
+                false,
+            );
         }
         let (status, body) = match path {
             "/metrics" => self.page().await,
@@ -220,7 +224,7 @@ mod tests {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.1\r\n\r\n")]).await;
             assert_eq!(status(&answer), code);
             assert!(
-                answer.contains("no quorum: node-2 is out of reach"),
+                answer.contains("no quorum: node-2 is unreachable"),
                 "{answer}"
             );
         }

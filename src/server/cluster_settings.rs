@@ -138,8 +138,9 @@ impl ClusterSettings {
         let Some(raw) = store.get(Space::Node, KEY)? else {
             return Ok(());
         };
-        let values = ClusterValues::from_bytes(raw)
-            .map_err(|error| StoreError::Damaged(format!("the settings: {error}").into()))?;
+        let values = ClusterValues::from_bytes(raw).map_err(|error| {
+            StoreError::Damaged(format!("cannot read the cluster's settings: {error}").into())
+        })?;
         let declared = self.settings.declared();
         let is_edited = |name: &Bytes| {
             declared
@@ -177,7 +178,7 @@ impl ClusterSettings {
                 edits.push(setting.clone());
             } else {
                 tracing::warn!(
-                    "{name} is '{own}' in this node's configuration, but the cluster's '{set}' holds: CONFIG SET changes it"
+                    "{name} is '{own}' in this node's configuration, but the cluster's '{set}' applies: CONFIG SET changes it"
                 );
             }
         }

@@ -56,8 +56,8 @@ impl Calling {
             .swap(true, Ordering::Relaxed)
         {
             tracing::info!(
-                "script {} runs command by command and is not atomic: it calls a command that cannot be part of a step, such as \
-                 KEYS, or the cluster cannot take steps now.",
+                "script {} runs command by command and is not atomic: it calls a command that cannot be part of an atomic \
+                 transaction, such as KEYS, or the cluster cannot run such transactions now.",
                 String::from_utf8_lossy(&self.found.program.sha)
             );
         }

@@ -92,12 +92,14 @@ impl Handover {
         )
         .await;
         if gone.is_err() {
-            tracing::info!("Not all clients that were told to go elsewhere have gone");
+            tracing::info!(
+                "Some clients are still connected after being asked to move to another node"
+            );
         }
         match left {
             Ok(0) => {}
             Ok(left) => tracing::warn!(
-                "{left} hints stay here for owners that are away: start this node again"
+                "{left} hints for unreachable owners remain on this node: start it again to deliver them"
             ),
             Err(_) => {
                 tracing::warn!("Not all hints could be delivered in time: start this node again")

@@ -34,7 +34,7 @@ impl Host for Server {
 
     fn random(&self, out: &mut [u8]) {
         if let Err(error) = getrandom::fill(out) {
-            tracing::warn!("the kernel gives no random bytes: {error}");
+            tracing::warn!("could not get random bytes from the kernel: {error}");
         }
     }
 
@@ -267,7 +267,7 @@ impl Host for Server {
         let sync = sync_store(&node);
         node.coordinator.env.spawn(Box::pin(async move {
             if let Some(Err(error)) = sync.await {
-                tracing::warn!("what was asked for is not on disk: {error}");
+                tracing::warn!("the requested sync to disk failed: {error}");
             }
         }));
     }

@@ -79,6 +79,6 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     if next == shares.min_rows && HEADROOM.is_tight() {
         replica.reclaimer().shed();
     } else if let Err(fault) = replica.reclaimer().relist() {
-        tracing::debug!(%fault, "range tombstones were not listed");
+        tracing::debug!(%fault, "could not list range tombstones");
     }
 }

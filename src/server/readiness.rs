@@ -46,17 +46,17 @@ fn one_line(text: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum Unready {
-    #[error("it reads its data, or looks for the other nodes")]
+    #[error("the node is loading its data or looking for the other nodes")]
     Starting,
-    #[error("it has not joined a cluster yet: {0}")]
+    #[error("the node has not joined a cluster yet: {0}")]
     Joining(String),
-    #[error("it is stopping")]
+    #[error("the node is stopping")]
     Stopping,
-    #[error("it takes no writes: {0}")]
+    #[error("the node takes no writes: {0}")]
     Store(String),
-    #[error("it has no quorum: {0}")]
+    #[error("the node has no quorum: {0}")]
     NoQuorum(String),
-    #[error("it has not yet caught up with the other nodes")]
+    #[error("the node has not yet caught up with the other nodes")]
     CatchingUp,
     #[error("no other node may stop while {0}")]
     OtherNodes(String),
@@ -125,9 +125,9 @@ impl Server {
             let name = &member.name;
             match refusals.get(&member.id) {
                 Some(why) if !live => Some(format!("the link to {name} is refused ({why})")),
-                None if !live => Some(format!("{name} is out of reach")),
+                None if !live => Some(format!("{name} is unreachable")),
                 _ if health.room != DiskRoom::Enough => Some(format!("{name} takes no writes")),
-                _ => (!health.votes).then(|| format!("{name} recovers its data")),
+                _ => (!health.votes).then(|| format!("{name} is recovering its data")),
             }
         };
         let view = node.coordinator.view.load();

@@ -75,7 +75,7 @@ fn row(record: &UserRecord) -> Change {
 }
 
 fn damaged(error: impl std::fmt::Display) -> StoreError {
-    StoreError::Damaged(format!("the users: {error}").into())
+    StoreError::Damaged(format!("cannot read the ACL users: {error}").into())
 }
 
 /// The users of this node, and the log of their refused commands.
@@ -345,7 +345,7 @@ impl Accounts {
             {
                 let name = name.escape_ascii();
                 tracing::warn!(
-                    "User '{name}' differs from its line in this node's files: the cluster's version holds"
+                    "User '{name}' differs from its line in this node's files: the cluster's version applies"
                 );
             }
         }
@@ -405,7 +405,7 @@ impl Accounts {
                 .submit([Change::put(Space::Node, key, value)], &[])
         };
         if let Err(error) = self.store_users(false).and_then(submit) {
-            tracing::warn!("what the files say of users could not be stored: {error}");
+            tracing::warn!("could not store the users from the configuration files: {error}");
         }
     }
 

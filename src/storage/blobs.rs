@@ -116,7 +116,7 @@ impl Blobs for BlobFiles {
         if let Ok(DiskCapacity { free, size }) = DiskCapacity::at(&self.dir)
             && free.saturating_sub(len as u64) < (size / 20).min(1 << 30)
         {
-            let why = format!("the disk has no room for a value of {len} bytes");
+            let why = format!("the disk has no space for a value of {len} bytes");
             return Err(StoreError::NoSpace(why.into()));
         }
         let file = File::create_new(self.path(id)).map_err(unwritten)?;
@@ -159,7 +159,7 @@ impl Blobs for BlobFiles {
         }
         let skipped = range.start % BLOCK;
         if len < skipped + range.len() {
-            return Err(damaged("it is too short"));
+            return Err(damaged("the file is too short"));
         }
         Ok(Bytes::from(raw).slice(skipped..skipped + range.len()))
     }

@@ -536,7 +536,10 @@ impl Inner {
             self.committed.reached(),
             self.committed_batch.load(Ordering::Acquire),
         );
-        enforce!(last > ticket, "ticket {last} is committed after {ticket}");
+        enforce!(
+            last > ticket,
+            "write {last} was committed out of order, after {ticket}"
+        );
         enforce!(
             matches!(next_batch.checked_sub(batch), Some(0 | 1)),
             "batch {next_batch} follows batch {batch}"

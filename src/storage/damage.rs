@@ -117,5 +117,8 @@ pub(super) fn is_loss(error: &io::Error) -> bool {
 
 /// Creates the error for a checksum mismatch.
 pub(super) fn mismatch() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "it does not match its checksum")
+    io::Error::new(
+        ErrorKind::InvalidData,
+        "the data does not match its checksum",
+    )
 }

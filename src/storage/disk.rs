@@ -390,7 +390,7 @@ impl Shared {
         batch.insert(0, file.mention());
         let (rows, mut written) = (self.log(&mut writer, &batch)?, Vec::new());
         segment::read_rows(&rows, |space, row| written.push((space, row)))
-            .map_err(|e| self.fail(format!("the journal's rows: {e}")))?;
+            .map_err(|e| self.fail(format!("cannot read the journal's rows: {e}")))?;
         self.wal.count_staged(&mut writer, file.bytes);
         file.memtable.put_all(written.into_iter().skip(1));
         let mut layers = self.sorted_mut();
@@ -435,7 +435,7 @@ impl Shared {
         let (marker, bytes) = self
             .wal
             .rotate(writer)
-            .map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
+            .map_err(|e| self.fail(format!("cannot start a new journal segment: {e}")))?;
         let mut layers = self.sorted_mut();
         let memtable = Arc::new(std::mem::take(&mut layers.active));
         let staged = layers.staged.take();
@@ -499,7 +499,7 @@ impl Shared {
     fn flush_loop(&self) {
         while let Some(oldest) = self.await_work() {
             let done = catch_unwind(AssertUnwindSafe(|| self.flush_one(oldest.as_deref())))
-                .unwrap_or_else(|_| Err("carrying rows over panicked".into()));
+                .unwrap_or_else(|_| Err("flushing rows to tables panicked".into()));
             if let Err(reason) = done {
                 self.fail(format!("rows cannot be written into tables: {reason}"));
                 return self.notify_flushed();

@@ -27,7 +27,7 @@ pub struct BadFile {
 impl Display for BadFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.source.kind() {
-            io::ErrorKind::NotFound => write!(f, "{} is gone", self.path.display()),
+            io::ErrorKind::NotFound => write!(f, "{} is missing", self.path.display()),
             _ => write!(f, "{}: {}", self.path.display(), self.source),
         }
     }

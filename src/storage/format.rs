@@ -74,7 +74,7 @@ pub enum OpenError {
     InUse(PathBuf),
     /// The directory has no `FORMAT` file, but contains an entry that the store would overwrite.
     #[error(
-        "{} is not a redynamo data directory, and has a '{name}', as one would have; choose another, or restore its FORMAT",
+        "{} is not a redynamo data directory, but contains the reserved name '{name}'; choose another, or restore its FORMAT file",
         .dir.display()
     )]
     NotOurs {
@@ -274,11 +274,13 @@ impl DataDir {
     /// Reads the `MARK` file, if it exists. Returns [`StoreError::Damaged`] on a checksum mismatch.
     pub fn mark(&self) -> Result<Option<Bytes>, StoreError> {
         match fs::read(self.path.join(MARK)) {
-            Ok(raw) => decode_mark(raw)
-                .map(Some)
-                .ok_or_else(|| StoreError::Damaged("the mark does not check".into())),
+            Ok(raw) => decode_mark(raw).map(Some).ok_or_else(|| {
+                StoreError::Damaged("the MARK file of the data directory is corrupt".into())
+            }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) if is_loss(&e) => Err(StoreError::Damaged(format!("the mark: {e}").into())),
+            Err(e) if is_loss(&e) => Err(StoreError::Damaged(
+                format!("cannot read the MARK file of the data directory: {e}").into(),
+            )),
             Err(e) => Err(StoreError::Unreachable(format!("{MARK}: {e}").into())),
         }
     }
@@ -286,8 +288,11 @@ impl DataDir {
     /// Replaces the `MARK` file durably. After an error, the file holds either the old or the new value.
     pub fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        replace_file(&self.path, MARK_NEW, MARK, &encode_mark(value))
-            .map_err(|e| StoreError::Failed(format!("the mark cannot be written: {e}").into()))
+        replace_file(&self.path, MARK_NEW, MARK, &encode_mark(value)).map_err(|e| {
+            StoreError::Failed(
+                format!("the MARK file of the data directory cannot be written: {e}").into(),
+            )
+        })
     }
 
     fn begin(&self) -> Result<(), OpenError> {
@@ -608,7 +613,7 @@ mod tests {
             let error = DataDir::open(tmp.path()).unwrap_err();
             assert!(
                 error.to_string().contains(&format!(
-                    "is not a redynamo data directory, and has a '{name}'"
+                    "is not a redynamo data directory, but contains the reserved name '{name}'"
                 )),
                 "{error}"
             );
@@ -708,7 +713,9 @@ mod tests {
             fs::write(tmp.path().join(MARK), &bad).unwrap();
             assert_eq!(
                 dir.mark(),
-                Err(StoreError::Damaged("the mark does not check".into()))
+                Err(StoreError::Damaged(
+                    "the MARK file of the data directory is corrupt".into()
+                ))
             );
             fs::write(tmp.path().join(MARK), &good[..at]).unwrap();
             assert!(dir.mark().is_err(), "cut at {at}");

@@ -193,7 +193,7 @@ impl MemoryStore {
                 .contains(&(space, Bytes::copy_from_slice(key)))
         {
             return Err(StoreError::Damaged(
-                format!("a rotten row in {}", space.name()).into(),
+                format!("a corrupt row in {}", space.name()).into(),
             ));
         }
         Ok(())
@@ -283,7 +283,9 @@ impl Store for MemoryStore {
 
     fn mark(&self) -> Result<Option<Bytes>, StoreError> {
         if self.faults.read().mark_rotten {
-            return Err(StoreError::Damaged("the mark does not check".into()));
+            return Err(StoreError::Damaged(
+                "the MARK file of the data directory is corrupt".into(),
+            ));
         }
         Ok(self.disk.lock().mark.clone())
     }
@@ -331,7 +333,7 @@ impl Blobs for MemoryBlobs {
         let blobs = self.0.lock();
         let blob = blobs.get(&id).filter(|blob| range.end <= blob.len());
         blob.map(|blob| blob.slice(range))
-            .ok_or_else(|| StoreError::Damaged(format!("blob {id:016x} is gone").into()))
+            .ok_or_else(|| StoreError::Damaged(format!("blob {id:016x} is missing").into()))
     }
 
     fn remove(&self, id: u64) -> Result<(), StoreError> {

@@ -293,7 +293,9 @@ pub trait Store: Send + Sync + 'static {
     ) -> Result<(), StoreError> {
         match staged.0 {
             staged::Stage::Plain(first) => self.write([first, batch].concat(), durability),
-            staged::Stage::File(_) => Err(StoreError::Failed("staged elsewhere".into())),
+            staged::Stage::File(_) => Err(StoreError::Failed(
+                "the batch was staged in a different store".into(),
+            )),
         }
     }
 

@@ -34,8 +34,9 @@ pub fn replay_notes(store: &dyn Store, mut each: impl FnMut(u64, Bytes)) -> Resu
 /// Returns the numbers of the oldest batch in the log and of the next batch to be written.
 pub(super) fn bounds(store: &dyn Store) -> Result<(u64, u64), StoreError> {
     let first = match store.get(Space::Clocks, &[PREFIX])? {
-        Some(raw) => number(&raw)
-            .ok_or_else(|| StoreError::Damaged("the log of notes has no beginning".into()))?,
+        Some(raw) => number(&raw).ok_or_else(|| {
+            StoreError::Damaged("the start position of the metadata log is invalid".into())
+        })?,
         None => 0,
     };
     let mut next = first;

@@ -224,7 +224,7 @@ impl Tables {
             return Err(failure.clone());
         }
         catch_unwind(AssertUnwindSafe(step))
-            .unwrap_or_else(|_| Err(Error::Io(io::Error::other("it panicked"))))
+            .unwrap_or_else(|_| Err(Error::Io(io::Error::other("the storage engine panicked"))))
             .map_err(|error| {
                 if is_garbled(&error) {
                     // A read error occurs before any manifest is written, so later updates remain safe.
@@ -239,9 +239,9 @@ impl Tables {
     pub fn marker(&self) -> Result<Marker, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
             None => Ok(Marker::default()),
-            Some(raw) => {
-                decode_marker(raw).ok_or_else(|| StoreError::Damaged("the tables' marker".into()))
-            }
+            Some(raw) => decode_marker(raw).ok_or_else(|| {
+                StoreError::Damaged("the tables' checkpoint marker is invalid".into())
+            }),
         }
     }
 
@@ -381,7 +381,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
     {
         return Err(OpenError::damaged(
             dir.path(),
-            format!("the rows of '{}' are gone", lost.name()),
+            format!("the rows of '{}' are missing", lost.name()),
         ));
     }
     let open = |space: Space| {
@@ -447,11 +447,11 @@ fn decode_marker(raw: Bytes) -> Option<Marker> {
 fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     let rows = dir.rows();
     if !rows.join("version").is_file() {
-        return Err(OpenError::damaged(dir.path(), "rows/version is gone"));
+        return Err(OpenError::damaged(dir.path(), "rows/version is missing"));
     }
     match newest_fjall_log(&rows) {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => Err(OpenError::damaged(dir.path(), "rows/0.jnl is gone")),
+        Ok(None) => Err(OpenError::damaged(dir.path(), "rows/0.jnl is missing")),
         Err(source) => Err(OpenError::Io { path: rows, source }),
     }
 }

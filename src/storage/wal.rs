@@ -455,14 +455,14 @@ fn find_segments(
             _ => {
                 return Err(damaged(
                     dir,
-                    format!("{} of the journal has no beginning", name_of(number)),
+                    format!("{} of the journal has no valid header", name_of(number)),
                 ));
             }
         }
     }
     recovered.next_number = recovered.next_number.saturating_add(1);
     if segments.is_empty() {
-        Err(damaged(dir, "the journal is gone"))
+        Err(damaged(dir, "the journal is missing"))
     } else {
         Ok(segments)
     }
@@ -537,11 +537,13 @@ fn judge(
     if found.header.boot == boot || synced >= gap.missing {
         return Err(damaged(
             dir,
-            format!("{name} of the journal, byte {at}: what follows is whole, this is not"),
+            format!(
+                "{name} of the journal, byte {at}: a corrupt record is followed by valid records"
+            ),
         ));
     }
     Ok(Some(format!(
-        "{name} of the journal ends at byte {at}: {frames} writes behind it had not been synced when the machine stopped"
+        "{name} of the journal ends at byte {at}: {frames} writes after that point had not been synced when the machine stopped"
     )))
 }
 

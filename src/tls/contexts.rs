@@ -85,7 +85,7 @@ pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsErro
     }
     if trusted.is_empty() {
         return Err(TlsError(
-            "TLS needs an authority to trust: say --cacert FILE".into(),
+            "TLS needs a trusted certificate authority: pass --cacert FILE".into(),
         ));
     }
     let own = config
@@ -142,11 +142,10 @@ fn check_own(
         }
         Err(why) => {
             let why = defect::describe(&why);
-            let needs =
-                "tls-cluster needs one of the trusted authority, for use by servers and by clients";
+            let needs = "tls-cluster needs a certificate from the trusted authority that is valid for both server and client use";
             Err(files::wrong(
                 &from.certificate,
-                format!("other nodes would refuse it ({why}): {needs}"),
+                format!("other nodes would refuse the certificate ({why}): {needs}"),
             ))
         }
     }

@@ -72,7 +72,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     if all.is_empty() {
         Err(wrong(
             path,
-            "it holds no certificate in PEM form; name a file with 'BEGIN CERTIFICATE'",
+            "the file holds no certificate in PEM form; name a file with 'BEGIN CERTIFICATE'",
         ))
     } else {
         Ok(all)
@@ -84,7 +84,7 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
     let (line, section) = found.ok_or_else(|| {
         wrong(
             path,
-            "it holds no private key in PEM form; name a file with 'PRIVATE KEY'",
+            "the file holds no private key in PEM form; name a file with 'PRIVATE KEY'",
         )
     })?;
     let damaged = || {
@@ -173,7 +173,7 @@ pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, T
         if files.is_empty() && all.is_empty() {
             return Err(wrong(
                 dir,
-                "it has no certificates under their hashes: run 'openssl rehash' on it",
+                "the directory has no certificates with hashed names: run 'openssl rehash' on it",
             ));
         }
         for file in files {

@@ -39,7 +39,7 @@ use crate::metrics;
 /// The first byte of a TLS handshake. No other protocol that a node accepts starts with it.
 pub const HANDSHAKE: u8 = 0x16;
 /// The log message for a TLS handshake on a plaintext port.
-pub const UNEXPECTED_TLS: &str = "it speaks TLS, and this port does not";
+pub const UNEXPECTED_TLS: &str = "the client uses TLS, and this port does not";
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the TLS files are polled for changes.
@@ -202,7 +202,7 @@ impl Tls {
         }
         let why = match (first == [HANDSHAKE], required) {
             (true, Requirement::No) => UNEXPECTED_TLS,
-            (false, Requirement::Yes) => "it does not speak TLS, and this port requires it",
+            (false, Requirement::Yes) => "the client does not use TLS, and this port requires it",
             (false, _) => return Ok(Stream::Plain(socket)),
             (true, _) => {
                 let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
@@ -241,5 +241,5 @@ fn explained(error: io::Error) -> io::Error {
 }
 
 fn too_slow(_: tokio::time::error::Elapsed) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "its TLS handshake took too long")
+    io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake took too long")
 }

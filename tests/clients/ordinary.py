@@ -131,7 +131,7 @@ def admin_port_taken():
     """Sentinel listens on 26379, the default beside 6379."""
     port = nodes.free_base(1)
     with socket.create_server(("127.0.0.1", port + 20000)), node(port=port):
-        eventually(lambda: "There is nothing at http" in read("output"))
+        eventually(lambda: "Cannot serve http" in read("output"))
 
 
 def wait_for_a_node():
@@ -275,7 +275,7 @@ def transfers_after_a_join():
     with node("--node-name", "first") as port:
         ask(port, "SET k v")
         with node("--node-name", "second", "--join", f"127.0.0.1:{port + 10000}"):
-            has(run("transfers", "--port", str(port))[1], "none is on its way")
+            has(run("transfers", "--port", str(port))[1], "no change is in progress")
             equal(ask(port, "DYNAMO.LAYOUT").count(b"owned\r\n:256\r\n"), 2)
 
 

@@ -47,7 +47,7 @@ def subcommands(flags, port):
     equal(output(BINARY, "wait", *login), "")
     equal(len(json.loads(output(BINARY, "status", "--json", *login))["nodes"]), 3)
     assert "ok    all nodes answer" in output(BINARY, "doctor", *login)
-    assert "say --tls" in output(BINARY, "status", "-p", port)
+    assert "pass --tls" in output(BINARY, "status", "-p", port)
 
 
 def metrics(url, authority):

@@ -81,7 +81,7 @@ fn a_node_at_another_members_address_is_not_counted_twice_in_a_quorum() {
     assert_eq!(live(alone), ["node-1"]);
     let reply = alone.wire().say("SET k new");
     assert!(reply.error().starts_with("NOREPLICAS"), "{reply:?}");
-    alone.wait_until_it_says("this address leads to the dialling node itself");
+    alone.wait_until_it_says("this address leads to the connecting node itself");
 }
 
 /// Restarts the second node at the third node's address, then the third node at a new address.

@@ -124,14 +124,14 @@ fn a_restore_into_a_larger_cluster_preserves_siblings_and_deletions() {
     assert_eq!(written.field("stage").text(), "written", "{written:?}");
     let refused = wire.say("DYNAMO.RESTORE nightly");
     assert!(
-        refused.error().contains("this very cluster") && refused.error().contains("ANEW"),
+        refused.error().contains("is from this cluster") && refused.error().contains("MISSING"),
         "{refused:?}"
     );
     assert!(
         wait_for_backup(&mut wire)
             .field("error")
             .text()
-            .contains("this very cluster")
+            .contains("is from this cluster")
     );
     old.kill();
 
@@ -179,7 +179,7 @@ fn a_restore_as_new_writes_recovers_deleted_keys_and_keeps_existing_keys() {
     for key in ["hash", "set", "large", "string:7", "string:9"] {
         assert_eq!(wire.call(&["DEL", key]), Value::Int(1), "{key}");
     }
-    let restored = run(&["restore", "nightly", "anew"]);
+    let restored = run(&["restore", "nightly", "missing"]);
     assert_eq!(restored.status.code(), Some(0), "{restored:?}");
     let mut after = seen(&mut cluster.nodes[2].wire());
     assert_eq!(
@@ -228,9 +228,9 @@ fn repeating_a_plain_restore_after_flushall_is_refused() {
     assert!(
         wire.say("DYNAMO.RESTORE b")
             .error()
-            .contains("'DYNAMO.RESTORE b ANEW' writes its keys anew")
+            .contains("'DYNAMO.RESTORE b MISSING' restores them as new writes")
     );
-    assert_eq!(wire.say("DYNAMO.RESTORE b ANEW"), Value::from("OK"));
+    assert_eq!(wire.say("DYNAMO.RESTORE b MISSING"), Value::from("OK"));
     wait_for_backup(&mut wire);
     assert_eq!(wire.say("GET string:42"), Value::from("42"));
 }

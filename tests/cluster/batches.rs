@@ -11,7 +11,7 @@ pub fn key_of(cluster: &Cluster, place: usize) -> String {
     let mut is_own = |key: &String| {
         let trace = wire.say(&format!("DYNAMO.TRACE GET {key}"));
         let mut steps = trace.field("steps").items().iter();
-        !steps.any(|step| step.items()[2].text().starts_with("sends it on"))
+        !steps.any(|step| step.items()[2].text().starts_with("forwards the command"))
     };
     (0..1000)
         .map(|n| format!("k{n}"))

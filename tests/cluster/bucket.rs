@@ -114,7 +114,7 @@ fn a_bucket_is_restored_into_larger_and_smaller_clusters_while_a_client_writes()
         listed["name"] == "nightly" && listed["verified"] == 3 && listed["complete"] == true,
         "{listed}"
     );
-    fails(&old.nodes[0], "restore nightly", "this very cluster");
+    fails(&old.nodes[0], "restore nightly", "is from this cluster");
     assert!(!old.nodes[0].dir.join("backups").exists());
     drop(old);
 
@@ -224,7 +224,7 @@ fn a_failed_backup_reports_its_cause_and_keeps_the_previous_backup() {
     fails(
         node,
         "backup b",
-        "is damaged: a frame does not fit its checksum",
+        "is damaged: a frame does not match its checksum",
     );
     fill_large(node);
     bucket.intercept(|request| {
@@ -291,7 +291,7 @@ fn a_damaged_or_incomplete_backup_is_restored_only_with_the_partial_option() {
     fails(
         node,
         "restore b anew",
-        "incomplete: it lacks the files of node-",
+        "incomplete: the backup lacks the files of node-",
     );
     assert_eq!(backups(node)[0]["complete"], false);
     succeeds(node, "restore b anew partial");

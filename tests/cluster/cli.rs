@@ -263,10 +263,7 @@ fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
     let port_text = port.to_string();
     let output = redynamo(&["wait", "0", "--port", &port_text], "");
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    let nothing = format!(
-        "There is nothing at http://127.0.0.1:{}/metrics",
-        port + 20_000
-    );
+    let nothing = format!("Cannot serve http://127.0.0.1:{}/metrics", port + 20_000);
     assert!(
         read("one/redis.log").contains(&nothing),
         "{}",

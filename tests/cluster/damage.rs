@@ -367,7 +367,7 @@ fn a_running_node_keeps_a_damaged_table_until_the_others_can_replace_it() {
     eventually("it misses the other", || says(node, &["nodes_live:2"]));
     let table = spoil(node, "rows", "key:0", PAGED);
     keys.iter().for_each(|key| check(node, key, PAGED));
-    node.wait_until_it_says("The damaged store is kept: it waits for");
+    node.wait_until_it_says("The damaged store is kept: this node is waiting for");
     assert!(tool(node, &["doctor"]).1.contains(table.to_str().unwrap()));
     set(node, "meanwhile", SMALL);
     let mut wire = node.wire();

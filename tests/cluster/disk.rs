@@ -277,7 +277,7 @@ fn deletions_are_accepted_until_free_space_falls_to_half_of_disk_free_min() {
         wire.say("SET more z") == Value::from("OK")
     });
     assert!(
-        !node.log().contains("it is opened again"),
+        !node.log().contains("the store is reopened"),
         "nothing has failed:\n{}",
         node.log()
     );
@@ -346,7 +346,7 @@ fn writes_resume_soon_after_keys_are_deleted_from_a_full_disk() {
         let written = write_until_full(&mut wire, round as u64);
         assert!(written > 120 * disk_mb(), "{written} keys of 4 KB");
         let why = wire.say("SET more x").error().to_owned();
-        let wanted = "'disk-free-min' is 64.0 MB, of which an eighth of the disk counts, 12.5 MB";
+        let wanted = "'disk-free-min' is 64.0 MB, capped at an eighth of the disk, 12.5 MB";
         assert!(
             why.contains(if disk_mb() == 100 {
                 wanted
@@ -384,7 +384,7 @@ fn writes_resume_soon_after_keys_are_deleted_from_a_full_disk() {
         }
     }
     assert!(
-        !node.log().contains("it is opened again"),
+        !node.log().contains("the store is reopened"),
         "nothing has failed:\n{}",
         node.log()
     );
@@ -563,13 +563,16 @@ fn all_say(cluster: &Cluster, of: &str, what: &[&str], yes: bool) -> bool {
 #[test]
 #[ignore = "needs root, to mount a small disk"]
 fn a_full_disk_on_one_of_three_nodes_loses_no_write_and_causes_few_errors() {
-    full_disk_among_three(&["--disk-free-min", "0"], "it is opened again");
+    full_disk_among_three(&["--disk-free-min", "0"], "the store is reopened");
 }
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
 fn low_disk_space_on_one_of_three_nodes_causes_few_errors() {
-    full_disk_among_three(&["--disk-free-min", "24mb"], "leaves the quorums");
+    full_disk_among_three(
+        &["--disk-free-min", "24mb"],
+        "This node is excluded from quorums",
+    );
 }
 
 fn full_disk_among_three(words: &[&str], says: &str) {

@@ -124,7 +124,7 @@ fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
             .error()
             .starts_with("MISCONF not done")
     );
-    node.wait_until_it_says("cannot be recovered by this process: a write to it does not return");
+    node.wait_until_it_says("cannot be recovered by this process: a write to the store is hanging");
     // Detach strace so that the process can exit.
     drop(hanging);
     assert_eq!(node.wait_for_the_end().code(), Some(1));
@@ -149,7 +149,7 @@ fn a_hung_disk_write_stops_the_process_even_with_one_io_thread() {
     let hanging = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal);
     wire.send(&request(&["SET", "during", "x"])).unwrap();
     let began = Instant::now();
-    while !["this process ends", "cannot be recovered by this process"]
+    while !["the process exits", "cannot be recovered by this process"]
         .iter()
         .any(|said| node.log().contains(said))
     {

@@ -50,7 +50,9 @@ fn a_wiped_founding_node_rejoins_its_cluster_without_a_join_setting() {
     first.serve();
     wait_for_value(&mut first, "k", "v");
     assert!(
-        first.log().contains("this node begins anew, and joins"),
+        first
+            .log()
+            .contains("it discards its own cluster, and joins"),
         "{}",
         first.log()
     );

@@ -176,7 +176,7 @@ fn backups_of_earlier_releases_are_restored() {
             check(&mut wire, 12);
             assert!(!wire.say(mistake).is_error());
         }
-        fails(&node, "restore b users", "it holds no users");
+        fails(&node, "restore b users", "the backup holds no users");
     }
 }
 

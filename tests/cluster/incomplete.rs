@@ -54,7 +54,7 @@ fn a_restore_names_the_missing_files_and_finds_them_on_any_node() {
     for node in &new.nodes {
         copy(&directory(&old.nodes[0]), &directory(node));
     }
-    let gaps = "it lacks the files of node-2, node-3";
+    let gaps = "the backup lacks the files of node-2, node-3";
     fails(node, "restore b", gaps);
     fails(node, "restore b anew", gaps);
     for node in &new.nodes {
@@ -101,7 +101,11 @@ fn restoring_with_a_lost_or_damaged_backup_file_requires_the_partial_option() {
     let node = &old.nodes[0];
     assert_eq!(node.wire().say("FLUSHALL"), "OK".into());
     fs::remove_dir_all(directory(&old.nodes[2])).unwrap();
-    fails(node, "restore b anew", "it lacks the files of node-3;");
+    fails(
+        node,
+        "restore b anew",
+        "the backup lacks the files of node-3;",
+    );
     assert_eq!(keys(node), 0);
 
     let damaged = file_in(&directory(&old.nodes[1]), "backup");
@@ -175,7 +179,7 @@ fn a_backup_fails_if_the_nodes_do_not_share_their_location() {
     fails(
         &cluster.nodes[0],
         "backup b",
-        "incomplete: it lacks the files of node-",
+        "incomplete: the backup lacks the files of node-",
     );
 }
 
@@ -229,7 +233,7 @@ fn incomplete_scheduled_backups_are_reported_and_never_replace_a_complete_one() 
 
         let warnings = || {
             node.log()
-                .matches("is incomplete: it lacks the files of node-2, node-3")
+                .matches("is incomplete: the backup lacks the files of node-2, node-3")
                 .count()
         };
         node.wire()

@@ -54,7 +54,7 @@ fn invalid_startup_flags_leave_the_data_directory_unchanged() {
          --port 70000 | '--port 70000' | between 0 and 65535
          --maxmemory lots | memory value | redynamo help settings
          --appendfsync never | '--appendfsync never' | everysec, always, no
-         --write-quorum 9 | 'write-quorum' | no more than replicas
+         --write-quorum 9 | 'write-quorum' | cannot exceed replicas
          --peer-port {port} | are both {port} | redynamo help settings
          --port {taken} | in use | choose another port
          --bind 127.0.0.1:{port} | is not a host | --port
@@ -68,7 +68,7 @@ fn invalid_startup_flags_leave_the_data_directory_unchanged() {
          --tls-key-file ../node.crt | no private key | PRIVATE KEY
          --tls-key-file ../app.key | does not match | name the key
          --tls-cert-file ../old.crt --tls-key-file ../old.key | expired | renew it
-         --tls-cluster yes --tls-ca-cert-file {foreign} | would refuse it | trusted authority"
+         --tls-cluster yes --tls-ca-cert-file {foreign} | would refuse the certificate | trusted authority"
     );
     let place = format!(
         "--bind 127.0.0.1 --port {port} --peer-port {} --admin-port off --dir",
@@ -106,17 +106,17 @@ fn subcommand_usage_errors_suggest_a_fix() {
          status -p {free} | Connection refused | start the node
          export out.rdb -p {free} | Connection refused | start the node
          status -s none | No such file | unixsocket
-         ping -p {peer} | silent | port for clients
-         ping -p {admin} | no answer of a node | port for clients
-         layout -p {admin} | no answer of a node | port for clients
-         status -p {tls} | hangs up | say --tls
-         status -p {port} --tls --cacert ca.crt | hangs up | tls-port
-         status -p {tls} --tls | needs an authority | --cacert FILE
+         ping -p {peer} | silent | client port
+         ping -p {admin} | not from a redynamo node | client port
+         layout -p {admin} | not from a redynamo node | client port
+         status -p {tls} | closed the connection | pass --tls
+         status -p {port} --tls --cacert ca.crt | closed the connection | tls-port
+         status -p {tls} --tls | needs a trusted certificate authority | --cacert FILE
          status -p {tls} --tls --cacert none | No such file | check the path
          status -p {tls} --tls --cacert {foreign}/ca.crt | invalid peer certificate | --cacert must name
          status -p {tls} --tls --cacert ca.crt | {tls} | --cert FILE --key FILE
          status -p {tls} --tls --cacert ca.crt --cert {foreign}/app.crt --key {foreign}/app.key | {tls} | --cert FILE
-         wait 18446744073709551615 -p {port} --user nobody -a hush | refuses | no such --user"
+         wait 18446744073709551615 -p {port} --user nobody -a hush | refuses | check --user"
     );
     check(&cases, || {
         let mut command = program();

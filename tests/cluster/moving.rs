@@ -82,7 +82,11 @@ fn clients_with_maintenance_notifications_see_no_errors_in_a_rolling_restart() {
         for node in &mut cluster.nodes {
             sleep(Duration::from_millis(300));
             assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
-            assert!(!node.log().contains("Not all clients"), "{}", node.log());
+            assert!(
+                !node.log().contains("Some clients are still connected"),
+                "{}",
+                node.log()
+            );
             node.serve();
         }
         cluster.wait_until_whole();
@@ -116,7 +120,7 @@ fn a_node_exits_within_shutdown_timeout_although_a_client_stays_connected() {
     assert!(
         cluster.nodes[1]
             .log()
-            .contains("Not all clients that were told to go elsewhere have gone")
+            .contains("Some clients are still connected after being asked to move to another node")
     );
     drop(stays);
 }

@@ -142,11 +142,11 @@ fn the_loser_of_two_concurrent_layout_changes_is_reported_and_stays_staged() {
         let is_staged = staged(&mut wire).contains(&wish);
         assert_eq!(output.status.code(), Some(is_staged.into()), "{said}{told}");
         assert_eq!(
-            said.contains("is in force, and none is on its way"),
+            said.contains("is in force, and no change is in progress"),
             !is_staged,
             "{said}{told}"
         );
-        if told.contains(&format!("and won. Still staged: {wish}")) {
+        if told.contains(&format!("took precedence. Still staged: {wish}")) {
             break;
         }
         assert!(round < 100, "they never were at the same time");
@@ -243,7 +243,7 @@ fn owned(cluster: &Cluster, node: &str) -> i64 {
     found.map_or(-1, |one| one.field("owned").int())
 }
 
-const IN_FORCE: &str = "is in force, and none is on its way";
+const IN_FORCE: &str = "is in force, and no change is in progress";
 
 #[test]
 fn subcommands_inspect_a_cluster_and_change_its_membership() {
@@ -292,7 +292,7 @@ fn subcommands_inspect_a_cluster_and_change_its_membership() {
     Told::refused(
         &cluster,
         "join node-4",
-        "nobody is there to be asked: say --yes",
+        "cannot ask for confirmation without a terminal: pass --yes",
     );
     assert_eq!(owned(&cluster, "node-4"), 0);
     Told::did(&cluster, "join node-4 --yes", IN_FORCE);
@@ -363,7 +363,7 @@ fn a_layout_change_requested_during_another_runs_afterwards() {
         }
         let told = Told::did(&cluster, "leave node-4 --yes", IN_FORCE);
         assert!(fourth.wait_for_the_end().success());
-        if told.complained.contains("this one comes next") {
+        if told.complained.contains("this change will follow it") {
             break;
         }
         assert!(round < 20, "it always came too late: {}", told.complained);
@@ -375,8 +375,9 @@ fn subcommands_explain_how_to_supply_a_required_password() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "locked", &["--requirepass", "secret"]);
     node.serve();
-    let none = "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH";
-    let wrong = "it has another password than that of --requirepass, or of REDISCLI_AUTH";
+    let none = "the node requires a password: pass --requirepass PASSWORD, or set REDISCLI_AUTH";
+    let wrong =
+        "authentication failed: check --user and the password in --requirepass or REDISCLI_AUTH";
     for subcommand in ["status", "layout"] {
         let ask = |words: &[&str], variable: Option<&str>| {
             let mut command = redynamo(node.port, &[&[subcommand], words].concat());
@@ -428,6 +429,6 @@ fn top_without_a_terminal_fails_and_suggests_the_status_subcommand() {
     );
     assert_eq!(
         text(&output.stderr),
-        "'redynamo top' draws on a terminal; 'redynamo status' prints it once\n"
+        "'redynamo top' requires a terminal; use 'redynamo status' for plain output\n"
     );
 }

@@ -335,7 +335,7 @@ fn a_node_delivers_its_hints_to_live_owners_before_it_shuts_down() {
     assert!(
         first
             .log()
-            .contains("hints stay here for owners that are away"),
+            .contains("hints for unreachable owners remain on this node"),
         "{}",
         first.log()
     );

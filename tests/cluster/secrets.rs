@@ -98,7 +98,7 @@ fn a_password_comes_from_a_file_which_is_read_again_on_request() {
     assert!(
         wire.say(&again)
             .error()
-            .ends_with("password: it must hold one line of UTF-8 text")
+            .ends_with("password: the file must hold one line of UTF-8 text")
     );
     fs::write(&file, "two").unwrap();
     ok(&mut wire, &["AUTH one", &again, "AUTH two"]);

@@ -69,18 +69,20 @@ fn dynamo_trace_shows_the_stages_of_a_command_sent_to_any_node() {
         let last_at = set.field("steps").items().last().unwrap().items()[0].int();
         assert!(last_at <= set.field("took-us").int(), "{set:?}");
         let order = [
-            "waited for its turn",
+            "waited in the queue",
             "coordinates partition",
             "holds the lock",
-            "has evaluated it",
-            "tells 2 others",
+            "has evaluated the command",
+            "and 2 other replicas",
             "has the change",
-            "heard enough: 2 replicas",
+            "reached the quorum: 2 replicas",
         ];
         let places = order.map(|what| position(&steps, what));
         assert!(places.is_sorted(), "{steps:#?}");
         assert_eq!(
-            steps.iter().any(|step| step.contains("sends it on to")),
+            steps
+                .iter()
+                .any(|step| step.contains("forwards the command to")),
             node.name != coordinator,
             "{steps:#?}"
         );
@@ -92,7 +94,9 @@ fn dynamo_trace_shows_the_stages_of_a_command_sent_to_any_node() {
         let get = wire.say("DYNAMO.TRACE R 3 GET k");
         let steps = said(get.field("steps"));
         assert_eq!(get.field("reply"), &Value::from("v"));
-        assert!(position(&steps, "has answered") < position(&steps, "heard enough: 3 replicas"));
+        assert!(
+            position(&steps, "has answered") < position(&steps, "reached the quorum: 3 replicas")
+        );
         assert!(wire.say("DYNAMO.TRACE DYNAMO.TRACE GET k").is_error());
         assert!(wire.say("DYNAMO.TRACE GET").is_error());
     }
@@ -111,7 +115,7 @@ fn slow_log_entries_include_the_trace_from_the_coordinator() {
         let entry = &slow.items()[0];
         let steps = said(entry.items().last().unwrap());
         position(&steps, "coordinates partition");
-        position(&steps, "has evaluated it");
+        position(&steps, "has evaluated the command");
     }
 }
 
@@ -398,7 +402,7 @@ fn top_lists_the_nodes_and_can_be_quit_while_its_node_hangs() {
     let (output, said) = shown(&["doctor"], cluster.nodes[1].port);
     assert!(!output.status.success());
     assert!(
-        said.contains("node-1 does not answer: it takes connections, and is silent for 2 s"),
+        said.contains("node-1 does not answer: connected, but the server is silent for 2 s"),
         "{said}"
     );
     let screen = Screen::of(&words);

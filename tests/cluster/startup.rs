@@ -93,7 +93,7 @@ fn a_foreign_directory_with_conflicting_file_names_is_refused_and_unchanged() {
     fs::write(dir.path().join("rows/letter.txt"), "dear").unwrap();
     complaint(
         &fails(dir.path(), &[]),
-        "is not a redynamo data directory, and has a 'rows'",
+        "is not a redynamo data directory, but contains the reserved name 'rows'",
     );
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     let file = dir.path().join("rows/letter.txt");
@@ -132,7 +132,7 @@ fn the_first_start_tolerates_unrelated_files_in_the_data_directory() {
 #[test]
 fn a_damaged_metadata_file_fails_startup_with_an_error_that_names_it() {
     let (_parent, dir) = used_directory();
-    for (file, what) in [("FORMAT", "FORMAT"), ("MARK", "mark")] {
+    for (file, what) in [("FORMAT", "FORMAT"), ("MARK", "MARK file")] {
         let path = dir.join(file);
         let sound = fs::read(&path).unwrap();
         let mut flipped = sound.clone();

@@ -134,7 +134,7 @@ fn health_reports_track_node_failures_and_restarts() {
     check(
         &nodes[..1],
         DOWN,
-        &["RedynamoQuorumAtRisk", "node-2 is out of reach"],
+        &["RedynamoQuorumAtRisk", "node-2 is unreachable"],
     );
     assert!(!tool(&nodes[0], &["doctor"]).1.contains("ok    all "));
     assert!(order(nodes[1].start(), "wait").contains("only 2 of 3 nodes are up"));
@@ -152,7 +152,7 @@ fn health_reports_track_node_failures_and_restarts() {
 #[test]
 fn another_node_can_be_stopped_safely_once_the_wait_subcommand_returns() {
     let nodes = &mut cluster(2, &[]).nodes;
-    check(nodes, NONE_MAY_FAIL, &["3 copies are wanted"]);
+    check(nodes, NONE_MAY_FAIL, &["3 copies are configured"]);
     let seed = format!("127.0.0.1:{}", nodes[1].peer_port);
     let mut third = Node::new(nodes[0].dir.parent().unwrap(), "node-3", &["--join", &seed]);
     order(third.start(), "wait");
@@ -479,7 +479,7 @@ mod long {
             .words
             .extend(["--cluster-secret".into(), String::new()]);
         nodes[2].serve();
-        check(&nodes[2..], DOWN, &["node-3 recovers its data"]);
+        check(&nodes[2..], DOWN, &["node-3 is recovering its data"]);
         nodes[1].serve();
         check(nodes, ONE_MAY_FAIL, &[]);
     }

@@ -85,14 +85,17 @@ fn a_tls_and_plaintext_mismatch_closes_the_connection_and_is_logged_once() {
         |cause: &str, count| eventually(cause, || node.log().matches(cause).count() == count);
     for (count, plain) in (1..).zip([node.port, node.admin_port, node.peer_port]) {
         assert_eq!(user_of(&certificates.client(None), plain), None);
-        lines("it speaks TLS, and this port does not", count);
+        lines("the client uses TLS, and this port does not", count);
     }
     ok(&mut node.wire(), &["CONFIG SET admin-port-tls yes"]);
     for (count, encrypted) in (1..).zip([port, node.admin_port]) {
         let mut wire = Wire::to(encrypted);
         wire.send(b"P").unwrap();
         assert!(is_closed(&mut wire));
-        lines("it does not speak TLS, and this port requires it", count);
+        lines(
+            "the client does not use TLS, and this port requires it",
+            count,
+        );
     }
     let mut https = connect(&certificates.client(None), node.admin_port);
     let mut page = String::new();
@@ -213,8 +216,16 @@ fn invalid_tls_files_are_rejected_with_a_reason_at_startup_and_at_run_time() {
     let (node, port) = certificates.node(&["--tls-cluster", "yes"]);
     for (certificate, key, cause) in [
         ("node.crt", "none.key", "none.key: No such file"),
-        ("node.crt", "ca.crt", "ca.crt: it holds no private key"),
-        ("node.key", "node.key", "node.key: it holds no certificate"),
+        (
+            "node.crt",
+            "ca.crt",
+            "ca.crt: the file holds no private key",
+        ),
+        (
+            "node.key",
+            "node.key",
+            "node.key: the file holds no certificate",
+        ),
         (
             "cut.crt",
             "node.key",
@@ -233,7 +244,7 @@ fn invalid_tls_files_are_rejected_with_a_reason_at_startup_and_at_run_time() {
         (
             &strangers.path("app.crt"),
             &strangers.path("app.key"),
-            "app.crt: other nodes would refuse it",
+            "app.crt: other nodes would refuse the certificate",
         ),
     ] {
         let [certificate, key] = [certificate, key].map(|name| certificates.path(name));

@@ -366,7 +366,7 @@ fn subcommands_take_a_url_as_redis_cli_does() {
     for (url, wanted) in [
         (format!("redis://ops:hush@{address}/0"), "1 of 1"),
         (format!("redis://:other@{address}"), "1 of 1"),
-        (format!("redis://{address}"), "it wants a password"),
+        (format!("redis://{address}"), "the node requires a password"),
         (
             format!("redis://ops:hush@{address}/3"),
             "select no database",

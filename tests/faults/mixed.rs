@@ -261,7 +261,7 @@ impl Run {
         }
         for (node, log) in self.cluster.nodes.iter().map(|node| (node, node.log())) {
             // These log messages indicate that a node detected an internal bug.
-            for sign in ["panicked", "had not come"]
+            for sign in ["panicked", "had not come", "the sync is restarted"]
                 .into_iter()
                 .filter(|sign| log.contains(sign))
             {

@@ -111,7 +111,7 @@ def help_files(files: Path) -> None:
         machine.follow("install")
         for page in ("man1/redynamo.1", "man5/redynamo.conf.5"):
             machine.shows(f"zcat /usr/share/man/{page}.gz | mandoc -T lint -W warning | sed '/missing date/d'", "")
-        machine.shows("mman redynamo", "...Show the cluster of a node...")
+        machine.shows("mman redynamo", "...Show the cluster...status; exit code 1...")
         machine.shows("mman redynamo.conf", "...Port for clients...")
         machine("source /usr/share/bash-completion/completions/redynamo; complete -p redynamo")
         for typed, completed in [("doc", "doctor"), ("import --dry", "--dry-run"), ("--appendfsync e", "everysec"),

@@ -53,32 +53,32 @@ def below(bound):
 SHOWN = {
     "RedynamoNodeDown": ("Nodes that do not answer", above(0)),
     "RedynamoNodeSilent": ("Nodes that do not answer", above(0)),
-    "RedynamoNetworkCut": ("Reached by the others", below(1)),
+    "RedynamoNetworkCut": ("Reachability from peers", below(1)),
     "RedynamoQuorumAtRisk": ("Partitions without a quorum", above(0)),
-    "RedynamoStoreFailed": ("Stores that take no writes", above(0)),
+    "RedynamoStoreFailed": ("Nodes that reject writes", above(0)),
     "RedynamoDiskNearlyFull": ("Disk free", below(0.2)),
     "RedynamoClockSkew": ("Clocks", lambda value: abs(value) > 4),
     "RedynamoHintsPilingUp": ("Hints", above(500)),
     "RedynamoSyncStalled": ("Copies not compared in time", above(0)),
     "RedynamoLayoutDisagreement": ("Layouts that differ", above(0)),
-    "RedynamoSlow": ("Time to a reply", above(2)),
+    "RedynamoSlow": ("Command latency", above(2)),
     "RedynamoTooManySiblings": ("Keys with siblings", above(100)),
 }
 
 # Expressions that may stay at 0 in such a run, and why.
 STILL = {
-    "internals / Hedges / asked": "no owner of a key is left to be asked one more",
-    "internals / Hedges / won": "the same",
+    "internals / Hedged reads / asked": "no owner of a key is left to be asked one more",
+    "internals / Hedged reads / won": "the same",
     "internals / Reads under leases / reads": "where W is N, a quorum read needs no other replica",
     "internals / Sent and delivered / skipped": "it takes more hints than hint-limit",
     "internals / Changes of coordinator / deposed": "a write has to be on its way at that moment",
     "internals / Failovers / sent again": "the same",
     "internals / Forwards / twice": "two nodes have to take different ones for the coordinator at that moment",
     "internals / Time left / {{instance}}": "a newcomer may have all before that is known",
-    "internals / Disputes / {{instance}}": "it passes too soon to be seen",
+    "internals / Layout conflicts / {{instance}}": "it passes too soon to be seen",
     "overview / Layouts that differ / {{instance}} disagrees": "the same",
-    "overview / Answered without success / overloaded": "it takes 65,536 commands at once",
-    "storage / Full journals that wait / {{instance}}": "a journal is not full so soon",
+    "overview / Failed commands / overloaded": "it takes 65,536 commands at once",
+    "storage / Pending flushes / {{instance}}": "a journal is not full so soon",
     "storage / Reads from disk / {{instance}}": "memory holds all rows",
 }
 

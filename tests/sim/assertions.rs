@@ -39,7 +39,10 @@ fn is_asserted_first(plant: Plant, message: &str) {
 
 #[test]
 fn an_assertion_catches_a_sync_that_merges_the_clock_before_the_rows() {
-    is_asserted_first(Plant::ClockBeforeRows, "joins a clock before its rows");
+    is_asserted_first(
+        Plant::ClockBeforeRows,
+        "merged a peer's clock before verifying",
+    );
 }
 
 #[test]

@@ -349,7 +349,7 @@ fn nodes_that_are_not_ready_can_remove_the_dead_member_they_wait_for() {
                 .stage_edit(&removal, true)
                 .unwrap_err()
                 .to_string()
-                .contains("has not looked yet")
+                .contains("has not yet checked")
         );
         sleep(Duration::from_secs(10)).await;
         assert!([0, 1].iter().all(|at| !node(&world, *at).is_ready()));

@@ -67,7 +67,7 @@ fn a_read_under_leases_contacts_no_peer_and_is_reported_as_leased() {
         let began = Instant::now();
         assert!(reported(&cluster, SLOPPY).await.contains(&says_leased));
         let steps = explained(&cluster.world, cluster.order[0], "GET k").await;
-        assert!(steps.contains(&"holds leases, and asks nobody".into()));
+        assert!(steps.contains(&"holds read leases, and reads locally".into()));
         assert_eq!(began.elapsed(), Duration::ZERO, "{steps:?}");
         let all = Quorum {
             read: Some(3),

@@ -65,7 +65,7 @@ fn no_write_needs_conflict_resolution_when_its_coordinator_rejoins() {
                     while Instant::now() < end {
                         let steps = explained(&world, at % 2, &format!("RPUSH {key} x")).await;
                         assert!(
-                            steps.iter().all(|step| !step.starts_with("thinks again")),
+                            steps.iter().all(|step| !step.starts_with("retries after")),
                             "seed {seed}: {steps:#?}"
                         );
                     }

@@ -216,21 +216,22 @@ fn a_trace_lists_unresponsive_and_repaired_replicas() {
         world.set_cut(0, 2, Some(Cut::Swallow));
         let steps = explained(&world, 0, &format!("SET {key} new")).await;
         assert!(
-            has(&steps, "does not wait for {}") && has(&steps, "has heard enough: 2 replicas"),
+            has(&steps, "does not wait for {}")
+                && has(&steps, "has reached the quorum: 2 replicas"),
             "{steps:#?}"
         );
         world.set_cut(0, 2, None);
         let steps = explained(&world, 0, &format!("GET {key}")).await;
         assert!(
-            has(&steps, "repairs what differed from {}")
-                && has(&steps, "has heard enough: 3 replicas"),
+            has(&steps, "repairs rows that differ from {}")
+                && has(&steps, "has reached the quorum: 3 replicas"),
             "{steps:#?}"
         );
         world.crash(2, Crash::Kill);
         sleep(LONG).await;
         let steps = explained(&world, 0, &format!("SET {key} newer")).await;
         assert!(
-            has(&steps, "goes on without {}, which is away"),
+            has(&steps, "continues without {}, which is down"),
             "{steps:#?}"
         );
         world.end();

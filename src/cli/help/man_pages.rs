@@ -7,9 +7,8 @@ use crate::cli::command;
 use crate::commands::node::info::OWN_VERSION;
 use crate::config::{Mutability, example, table};
 
-const DESCRIPTION: &str = "\
-Without a subcommand, redynamo runs a node: a server that speaks the protocol of Redis and keeps each key on the disks of \
-several nodes. It takes the command line of redis-server. SIGTERM stops it in order.";
+const DESCRIPTION: &str = "Without a subcommand, redynamo runs a node: a server that speaks the protocol of Redis and keeps each key on the disks of \
+several nodes. It takes the command line of redis-server. SIGTERM stops it cleanly.";
 
 const SYNTAX: &str = "\
 Each line holds a directive and its value, as in redis.conf. Every directive is also a flag (--port 7000) and an environment \
@@ -43,7 +42,7 @@ pub(super) fn program() -> String {
     page.lines(EXAMPLES);
     page.section("FILES");
     page.item("/etc/redynamo/redynamo.conf", "Settings of the service");
-    page.item("/var/lib/redynamo", "Its data");
+    page.item("/var/lib/redynamo", "Data directory of the service");
     page.item("/usr/share/doc/redynamo", "The manual");
     page.section("SEE ALSO");
     page.text("redynamo.conf(5), redis-cli(1)");

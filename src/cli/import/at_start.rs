@@ -49,14 +49,14 @@ fn explain(load: &FirstLoad, error: LoadError) -> String {
     let cause = match error {
         LoadError::LeftOut { subject, reason } => {
             return format!(
-                "Cannot load all of {path}: {subject:.100}: {reason}. To go without such data, move Redis' files away, \
-                 start the node, and load them with 'redynamo import --partial'"
+                "Cannot load all of {path}: {subject:.100}: {reason}. To skip such data, move Redis' files away, start the \
+                 node, and load them with 'redynamo import --partial'"
             );
         }
         LoadError::Import(ImportError::Unreadable { what, why }) => {
             let cure = match &why {
                 RdbError::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
-                    "Let this node's user read it"
+                    "Make the file readable by the node's user"
                 }
                 RdbError::Version(_) => "Use a later release of redynamo",
                 RdbError::Truncated | RdbError::Damaged(_) if load.is_aof => {
@@ -73,7 +73,7 @@ fn explain(load: &FirstLoad, error: LoadError) -> String {
         LoadError::Import(error) => error.to_string(),
     };
     format!(
-        "Cannot load {path}: {}. Check the room on the disk and 'maxmemory'; the next start loads it from its beginning",
+        "Cannot load {path}: {}. Check the free disk space and 'maxmemory'; the next start loads it from its beginning",
         cause.trim_end_matches('.')
     )
 }

@@ -19,14 +19,14 @@ pub enum ImportError {
     #[error("The target is unavailable: {0}")]
     TargetUnavailable(String),
     #[error(
-        "The target already has {0}; say --replace to overwrite what is there, or --skip to keep it"
+        "The target already has {0}; pass --replace to overwrite existing data, or --skip to keep it"
     )]
     Conflict(String),
     #[error("Cannot continue: {0}. What was copied stays; --restart deletes it and imports again")]
     CannotResume(&'static str),
     #[error(
-        "The import is incomplete: the target lacks what is listed as left out. Run it again with --partial to accept that, \
-         or with --restart once the cause is gone"
+        "The import is incomplete: the target lacks the data listed as left out. Run it again with --partial to accept that, \
+         or with --restart once the cause is fixed"
     )]
     Incomplete,
     #[error("Another import is using the same state directory")]

@@ -94,7 +94,7 @@ impl Input {
         let facts = fs::metadata(&path)?;
         if !facts.is_file() {
             return Err(io::Error::other(
-                "it is read twice, so it must be a regular file",
+                "the input is read twice, so it must be a regular file",
             ));
         }
         let part = Part::open(path, facts.len())?;
@@ -146,14 +146,16 @@ impl Input {
         {
             start if rdb::is_snapshot(start) => Ok(true),
             [b'*' | b'#', ..] => Ok(false),
-            [] => Err(self.unreadable(io::Error::other("it is empty"))),
+            [] => Err(self.unreadable(io::Error::other("the file is empty"))),
             start => {
                 let why = match COMPRESSED
                     .iter()
                     .find(|(magic, _)| start.starts_with(magic))
                 {
-                    Some((_, tool)) => format!("it is compressed; unpack it first with '{tool}'"),
-                    None => "it is neither an RDB file nor an AOF".to_owned(),
+                    Some((_, tool)) => {
+                        format!("the file is compressed; unpack it first with '{tool}'")
+                    }
+                    None => "the file is neither an RDB file nor an AOF".to_owned(),
                 };
                 Err(self.unreadable(io::Error::other(why)))
             }
@@ -219,15 +221,17 @@ fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
         ) {
             (Some(_), Some("h")) => {}
             (Some(file), _) if !manifest.with_file_name(file).exists() => {
-                return Err(io::Error::other(format!("its part {file:?} is missing")));
+                return Err(io::Error::other(format!(
+                    "the AOF part {file:?} is missing"
+                )));
             }
             (Some(file), Some("b")) => parts.insert(0, manifest.with_file_name(file)),
             (Some(file), Some("i")) => parts.push(manifest.with_file_name(file)),
-            _ => return Err(io::Error::other("its manifest is damaged")),
+            _ => return Err(io::Error::other("the AOF manifest is damaged")),
         }
     }
     if parts.is_empty() {
-        return Err(io::Error::other("its manifest names no file"));
+        return Err(io::Error::other("the AOF manifest names no file"));
     }
     Ok(parts)
 }

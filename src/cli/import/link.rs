@@ -85,7 +85,7 @@ impl Link {
             .map(|why| self.primary.checked(Ok(Reply::error(why.to_owned()))));
         refusal.and_then(Result::err).unwrap_or_else(|| {
             self.primary
-                .refuses(format!("it answers PSYNC with {line:?}"))
+                .refuses(format!("the source replied to PSYNC with {line:?}"))
         })
     }
 
@@ -134,7 +134,7 @@ impl Link {
                 Ok([]) => {
                     return Err(self
                         .primary
-                        .unavailable("it closed the connection during the snapshot"));
+                        .unavailable("the source closed the connection during the snapshot"));
                 }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,

@@ -94,7 +94,7 @@ impl Import {
             .find(|(_, to)| *to >= facts.databases)
         {
             return Err(ImportError::TargetRefuses(format!(
-                "it has no database {db}"
+                "the server has no database {db}"
             )));
         }
         let bar = ProgressBar::no_length();

@@ -25,12 +25,12 @@ Options:
   --db FROM:TO                  put a database under another number; may be repeated
   --match PATTERN               only keys that match; may be repeated
   --type TYPE                   only string, hash, list, set, zset, stream, ReJSON-RL or MBbloom--; may be repeated
-  --dry-run                     read everything, write nothing, and say what would not fit
-  --partial                     exit with 0 although keys do not fit, or the end of the file is unreadable
+  --dry-run                     read everything, write nothing, and report unsupported data
+  --partial                     exit with 0 even if keys are left out, or the end of the file is unreadable
   --list-omitted                name every key that is left out
   --state DIR                   where progress is kept (default: redynamo-import-* in this directory)
   --restart                     delete what this import has copied so far, and begin again
-  --retry SECONDS               how long to retry a source or target that has gone away (default: 30)
+  --retry SECONDS               how long to retry a source or target that is unavailable (default: 30)
   --source-cacert FILE          the authority of the source's certificate (default: the system's)
   --source-cert FILE --source-key FILE   the client certificate for the source
 
@@ -179,7 +179,7 @@ impl Import {
         {
             [] => Policy::Fail,
             [(_, policy)] => policy,
-            _ => return Err(wrong("say only one of --fail, --skip and --replace")),
+            _ => return Err(wrong("specify only one of --fail, --skip and --replace")),
         };
         let [dry_run, list_omitted, partial, restart] =
             ["--dry-run", "--list-omitted", "--partial", "--restart"]

@@ -93,7 +93,9 @@ impl Copier<'_> {
                 format!("database {db} needs a higher 'databases'")
             }
             None => {
-                format!("database {db} has no place in the target; give it one with --db {db}:N")
+                format!(
+                    "database {db} does not exist in the target; map it to another with --db {db}:N"
+                )
             }
         };
         self.state.omit(&reason, &show(db, key))?;
@@ -114,7 +116,7 @@ impl Copier<'_> {
         let reason = match policy {
             Policy::Skip => KEPT,
             Policy::Fail if self.job.options.dry_run => {
-                "already in the target; say --replace or --skip"
+                "already in the target; pass --replace or --skip"
             }
             Policy::Fail if self.is_still_there(name)? => {
                 return Err(ImportError::Conflict(self.show(name)));

@@ -104,7 +104,7 @@ impl Copier<'_> {
                             ..Note::default()
                         },
                     ),
-                    _ => copier.omit("the source refuses to DUMP it", name),
+                    _ => copier.omit("the source refuses to DUMP the key", name),
                 }
             },
         )?;
@@ -223,7 +223,7 @@ fn fetched<'a>(primary: &Primary, spool: &Spool, replies: &'a Reply) -> Result<F
     };
     let offset = primary.offset_in(&text(info), &spool.history())?;
     if !spool.wait_for(offset, STREAM_DELAY) {
-        return Err(primary.unavailable("its changes do not arrive"));
+        return Err(primary.unavailable("changes from the source are not arriving"));
     }
     Ok(Fetched {
         offset,

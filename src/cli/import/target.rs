@@ -52,7 +52,7 @@ impl TargetFacts {
             ))
         };
         let cluster_id = info_field(&info, "cluster_id")
-            .ok_or_else(|| unfit("no redynamo node"))?
+            .ok_or_else(|| unfit("not a redynamo node"))?
             .to_owned();
         if info_field(&info, "cluster_enabled") == Some("1") {
             return Err(unfit("a port for cluster clients"));
@@ -202,7 +202,7 @@ impl<'a> ImportTarget<'a> {
             }
         }
         if self.lanes.is_empty() {
-            Err(Failure::Uncertain("it has no members".to_owned()))
+            Err(Failure::Uncertain("the cluster has no members".to_owned()))
         } else {
             Ok(())
         }

@@ -45,7 +45,7 @@ pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
         let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
         // The server's own text may quote the password.
         return Err(match ErrorCode::of_text(&why) {
-            ErrorCode::NoAuth => denied("it wants a password"),
+            ErrorCode::NoAuth => denied("the server requires a password"),
             ErrorCode::WrongPassword | ErrorCode::Generic if greeting.len() > 1 => {
                 denied("the user or password is wrong")
             }
@@ -73,9 +73,9 @@ pub fn is_timeout(error: &io::Error) -> bool {
 pub fn describe(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
-            "it closed the connection".to_owned()
+            "the server closed the connection".to_owned()
         }
-        _ if is_timeout(error) => "it does not answer".to_owned(),
+        _ if is_timeout(error) => "the server does not answer".to_owned(),
         _ => certificate_refusal(error).unwrap_or_else(|| error.to_string()),
     }
 }

@@ -29,7 +29,7 @@ use crate::resp::Reply;
 pub const TABLE: &[Spec] = &[
     write("SETBIT", "key offset value", setbit)
         .doc(
-            "Sets or clears a bit of a string, padding it with zeros up to there.",
+            "Sets or clears a bit of a string, padding it with zeros as needed.",
             "2.2.0",
             "O(1)",
         )
@@ -41,12 +41,12 @@ pub const TABLE: &[Spec] = &[
     read("BITCOUNT", "key [start end [BYTE | BIT]]", bitcount).doc(
         "Counts the bits of a string that are set.",
         "2.6.0",
-        "O(N), N the bytes looked at",
+        "O(N), N the bytes examined",
     ),
     read("BITPOS", "key bit [start [end [BYTE | BIT]]]", bitpos).doc(
         "Finds the first bit of a string that is set, or clear.",
         "2.8.7",
-        "O(N), N the bytes looked at",
+        "O(N), N the bytes examined",
     ),
     write(
         "BITOP",
@@ -54,7 +54,7 @@ pub const TABLE: &[Spec] = &[
         bitop,
     )
     .doc(
-        "Writes what a bitwise operation makes of several strings.",
+        "Stores the result of a bitwise operation on several strings.",
         "2.6.0",
         "O(N), N the bytes of all strings",
     )
@@ -72,7 +72,7 @@ pub const TABLE: &[Spec] = &[
     .doc(
         "Reads and changes integers of any width within a string.",
         "3.2.0",
-        "O(1) for each of them",
+        "O(1) for each subcommand",
     )
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
@@ -86,7 +86,7 @@ pub const TABLE: &[Spec] = &[
     .doc(
         "Reads integers of any width within a string.",
         "6.0.0",
-        "O(1) for each of them",
+        "O(1) for each subcommand",
     )
     .flags(Flags::FAST),
 ];

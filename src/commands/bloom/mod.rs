@@ -33,7 +33,7 @@ const NUMBERS: &[(&str, ArgumentKind)] = &[
 
 pub static TABLE: &[Spec] = &[
     write("BF.ADD", "key item", add).doc(
-        "Adds an item to a Bloom filter, which it creates if need be.",
+        "Adds an item to a Bloom filter, which it creates if needed.",
         SINCE,
         BY_ITEM,
     ),
@@ -44,7 +44,7 @@ pub static TABLE: &[Spec] = &[
     ),
     read("BF.DEBUG", "key", debug).doc("Describes each layer of a Bloom filter.", SINCE, "O(1)"),
     read("BF.EXISTS", "key item", exists).doc(
-        "Says whether an item may be in a Bloom filter.",
+        "Checks whether an item may be in a Bloom filter.",
         SINCE,
         BY_ITEM,
     ),
@@ -65,12 +65,12 @@ pub static TABLE: &[Spec] = &[
         BY_CHUNK,
     ),
     write("BF.MADD", "key item [item ...]", add_many).doc(
-        "Adds items to a Bloom filter, which it creates if need be.",
+        "Adds items to a Bloom filter, which it creates if needed.",
         SINCE,
         BY_ITEM,
     ),
     read("BF.MEXISTS", "key item [item ...]", exist_many).doc(
-        "Says of each item whether it may be in a Bloom filter.",
+        "Checks whether each item may be in a Bloom filter.",
         SINCE,
         BY_ITEM,
     ),

@@ -64,7 +64,7 @@ impl From<Fault> for CommandError {
         match fault {
             Fault::WrongKind => WRONG_TYPE.into(),
             Fault::LongName => {
-                "ERR the names of a key and of an element of it are too long together".into()
+                "ERR the combined length of the key and its field or member is too long".into()
             }
             Fault::Busy(message) => CommandError::Hindered(Obstacle::Busy, message.into()),
             Fault::NoMemory => Obstacle::NoMemory.into(),
@@ -109,7 +109,7 @@ impl From<IncrError> for CommandError {
 
 /// A node exceeds `max-data` and cannot evict any key. The first sentence is Redis' own, which clients recognise.
 pub const DATA_FULL: &str =
-    "OOM command not allowed when used memory > 'maxmemory'. Here the bound is 'max-data'.";
+    "OOM command not allowed when used memory > 'maxmemory'. The limit reached is 'max-data'.";
 
 /// A command was sent before AUTH.
 pub const NO_AUTH: &str = "NOAUTH Authentication required.";

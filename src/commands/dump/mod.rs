@@ -40,7 +40,7 @@ pub(super) const RESTORE: Spec = Spec::new(
     Handler::Write(restore::restore),
 )
 .doc(
-    "Creates a key from what DUMP returned here, in Redis or in Valkey.",
+    "Creates a key from a DUMP payload of redynamo, Redis or Valkey.",
     "2.6.0",
     BY_SIZE,
 )

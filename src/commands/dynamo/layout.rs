@@ -22,13 +22,13 @@ pub(in crate::commands) const LAYOUT: Spec = sub(
     Handler::Node(layout),
 )
 .doc(
-    "Tells who owns how much; prepares, shows, commits or drops changes of that.",
+    "Shows the data distribution; stages, shows, commits or discards layout changes.",
     SINCE,
     "O(N), N the number of partitions",
 )
 .flags(Flags::ADMIN);
 pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers)).doc(
-    "Tells how far a change of owners has come, and whom it waits for.",
+    "Reports the progress of a layout change and the nodes that it is waiting for.",
     SINCE,
     "O(N), N the number of partitions",
 );
@@ -42,27 +42,27 @@ const fn change(name: &'static str, syntax: &'static str, doc: &'static str) -> 
 pub(in crate::commands) const JOIN: Spec = change(
     "JOIN",
     "node [WEIGHT weight] [ZONE zone]",
-    "Has a member own its part of the data.",
+    "Assigns a member its share of the data.",
 );
 pub(in crate::commands) const LEAVE: Spec = change(
     "LEAVE",
     "node",
-    "Has a member give away what it owns, then leave the cluster.",
+    "Moves a member's data to other nodes, then removes it from the cluster.",
 );
 pub(in crate::commands) const DRAIN: Spec = change(
     "DRAIN",
     "node",
-    "Has a member give away what it owns, and stay.",
+    "Moves a member's data to other nodes, and keeps it in the cluster.",
 );
 pub(in crate::commands) const REMOVE: Spec = change(
     "REMOVE",
     "node [node ...]",
-    "Removes members that are away for good, with the writes that only they have. They cannot come back.",
+    "Removes permanently failed members. Writes that only they hold are lost, and they cannot rejoin.",
 );
 pub(in crate::commands) const REPLACE: Spec = change(
     "REPLACE",
     "gone-node node",
-    "Removes a member that is away for good, and gives its place to another one.",
+    "Replaces a permanently failed member with another member.",
 );
 pub(in crate::commands) const WEIGHT: Spec = change(
     "WEIGHT",
@@ -77,7 +77,7 @@ pub(in crate::commands) const ZONE: Spec = change(
 pub(in crate::commands) const REPLICAS: Spec = change(
     "REPLICAS",
     "<replicas | -> [DB db]",
-    "Changes how many owners each key has, or those of one database; - has it go by the others again.",
+    "Sets the number of replicas, for all databases or for one; - resets a database to the default.",
 );
 
 fn layout(call: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -44,7 +44,7 @@ pub(super) const GET: Spec = sub(
     Handler::Read(get),
 )
 .doc(
-    "Returns all siblings of a key, or of an element of it, with a context that names them.",
+    "Returns all siblings (concurrent values) of a key or element, with their causal context.",
     SINCE,
     "O(N), N the number of siblings",
 )
@@ -56,7 +56,7 @@ pub(super) const PUT: Spec = sub(
     Handler::Write(put),
 )
 .doc(
-    "Writes a string, an element or a score in place of exactly what a context names; the context - names nothing.",
+    "Replaces the versions in a causal context with a string, element or score; - is the empty context.",
     SINCE,
     "O(N), N the number of siblings",
 )
@@ -70,20 +70,24 @@ pub(super) const DEL: Spec = sub(
     Handler::Write(del),
 )
 .doc(
-    "Deletes exactly what a context names, or what of that is of one kind, and returns how many siblings are left.",
+    "Deletes the versions in a causal context, optionally of one type, and returns the number of siblings left.",
     SINCE,
     "O(N), N the number of siblings, or of elements of a kind",
 )
 .keys(KEY)
 .events(Events::Writes("set"))
 .mark(Mark::NamesContext);
-pub(super) const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Handler::Session(quorum))
-    .doc(
-        "Sets, or shows, how many replicas in how many zones answer this connection's reads and writes, and which count.",
-        SINCE,
-        "O(1)",
-    )
-    .flags(Flags::FAST);
+pub(super) const QUORUM: Spec = sub(
+    "QUORUM",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]",
+    Handler::Session(quorum),
+)
+.doc(
+    "Sets or shows this connection's read and write quorums, required zones and strict mode.",
+    SINCE,
+    "O(1)",
+)
+.flags(Flags::FAST);
 pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     .doc(
         "Returns which nodes own a key, which of them are alive, and what each holds.",
@@ -92,12 +96,16 @@ pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     )
     .flags(Flags::READONLY)
     .keys(KEY);
-pub(super) const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(ClusterCall::Status)))
-    .doc(
-        "Shows the whole cluster in lines for people: who is there, how each node is, and what is wrong.",
-        SINCE,
-        "O(N), N the number of nodes",
-    );
+pub(super) const STATUS: Spec = sub(
+    "STATUS",
+    "",
+    Handler::Cluster(|_, _| Ok(ClusterCall::Status)),
+)
+.doc(
+    "Shows a readable summary of the cluster: its members, their health, and any problems.",
+    SINCE,
+    "O(N), N the number of nodes",
+);
 pub(super) const HELP: Spec =
     sub("HELP", "", Handler::Node(help)).doc("Lists the subcommands.", SINCE, "O(1)");
 
@@ -369,7 +377,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     let at = first(call);
     let (key, mut rest) = (call.arg(at), call.cursor(at + 2));
     if rest.take("KIND") {
-        let kind = Kind::named(rest.expect()?).ok_or("ERR no such kind")?;
+        let kind = Kind::named(rest.expect()?).ok_or("ERR unknown data type for KIND")?;
         rest.finish()?;
         let context = open(draft, key, call.arg(at + 1))?;
         return Ok(Reply::Int(draft.remove_kind(key, kind, &context)?.into()));
@@ -440,7 +448,11 @@ fn take_settings(rest: &mut Cursor, mut quorum: Quorum) -> Result<Quorum, Comman
                 b"yes" => Some(true),
                 b"no" => Some(false),
                 b"-" => None,
-                _ => return Err("ERR STRICT is yes, no, or - for the database's own".into()),
+                _ => {
+                    return Err(
+                        "ERR STRICT must be yes, no, or - for the database's default".into(),
+                    );
+                }
             };
         } else if !take_replicas(rest, &mut quorum)? {
             return Ok(quorum);
@@ -486,7 +498,8 @@ fn replicas(arg: &Bytes) -> Result<Option<u8>, CommandError> {
         .and_then(|number| u8::try_from(number).ok())
         .filter(|number| *number > 0);
     number.map(Some).ok_or(
-        "ERR a quorum is a number of replicas from 1 to 255, or - for the database's own".into(),
+        "ERR a quorum is a number of replicas from 1 to 255, or - for the database's default"
+            .into(),
     )
 }
 
@@ -495,7 +508,7 @@ fn zones(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     match replicas(arg) {
         Ok(zones) if zones <= Some(MAX_ZONES) => Ok(zones),
         _ => Err(format!(
-            "ERR ZONES is a number of zones from 1 to {MAX_ZONES}, or - for the node's own"
+            "ERR ZONES is a number of zones from 1 to {MAX_ZONES}, or - for the node's default"
         )
         .into()),
     }

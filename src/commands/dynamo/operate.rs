@@ -13,38 +13,38 @@ use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
 pub(in crate::commands) const NODES: Spec = sub("NODES", "", Handler::Node(nodes)).doc(
-    "Lists the members of the cluster as this node sees them, and why.",
+    "Lists the cluster's members and their state as seen by this node.",
     SINCE,
     "O(N), N the number of nodes",
 );
 pub(in crate::commands) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints)).doc(
-    "Tells what this node keeps for owners that are away: how much, and since when.",
+    "Reports the size and age of the hints that this node holds for unreachable owners.",
     SINCE,
     "O(N), N the number of nodes",
 );
 pub(in crate::commands) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
     .doc(
-        "Tells when partitions were last found equal with their other owners, and what was repaired; NOW begins to sync.",
+        "Reports when partitions were last synced with their other owners, and the repairs made; NOW starts a sync.",
         SINCE,
         "O(N), N the number of partitions",
     )
     .flags(Flags::ADMIN);
 pub(in crate::commands) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(scrub))
     .doc(
-        "Tells what the last scrub of this node has read, and what is damaged; NOW begins to check all stored data.",
+        "Reports this node's last scrub and any damage found; NOW starts a check of all stored data.",
         SINCE,
         "O(N), N the number of stored bytes, in the background",
     )
     .flags(Flags::ADMIN);
 pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms)).doc(
-    "Tells who coordinates each partition that this node owns, and under which term.",
+    "Lists the coordinator and term of each partition that this node owns.",
     SINCE,
     "O(N), N the number of partitions",
 );
 
 pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
-        "Begins to write all that this node holds into a backup, and verifies it; without a name, tells how far it is.",
+        "Starts a verified backup of this node's data; without a name, reports progress.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -56,16 +56,16 @@ pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handle
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
+pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Begins to restore a backup; ANEW adds deleted keys, REPLACE and USERS roll back, PARTIAL accepts missing files.",
+        "Starts restoring a backup; MISSING adds deleted keys, REPLACE and USERS roll back, PARTIAL accepts absent files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
     .flags(Flags::ADMIN);
 pub(in crate::commands) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     .doc(
-        "Returns the keys that clients of this node use most lately, with about how many commands a second they get.",
+        "Returns this node's most used keys, with their approximate commands per second.",
         SINCE,
         "O(1)",
     )
@@ -144,7 +144,7 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     };
     while let Some(word) = rest.next_arg() {
         match (&word.to_ascii_uppercase()[..], restore.how) {
-            (b"ANEW", Return::AsItWas) => restore.how = Return::Anew,
+            (b"MISSING" | b"ANEW", Return::AsItWas) => restore.how = Return::Anew,
             (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
             (b"USERS", Return::AsItWas) => restore.how = Return::Users,
             (b"MATCH", Return::Anew | Return::Replace) if restore.pattern.is_none() => {
@@ -218,7 +218,7 @@ fn partition(arg: &Bytes) -> Result<Partition, CommandError> {
     let number = parse_i64(arg).and_then(|number| u16::try_from(number).ok());
     number
         .map(Partition)
-        .ok_or("ERR a partition is a number, from 0 to one less than there are".into())
+        .ok_or("ERR a partition is a number from 0 to the partition count minus 1".into())
 }
 
 #[cfg(test)]
@@ -288,7 +288,7 @@ pub(in crate::commands) mod tests {
                 restore(Return::Anew, false),
             ),
             (
-                "DYNAMO RESTORE nightly_1 anew partial",
+                "DYNAMO RESTORE nightly_1 missing partial",
                 restore(Return::Anew, true),
             ),
             (

@@ -33,57 +33,57 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
     write("UNLINK", "key [key ...]", del)
-        .doc("Deletes keys: the same as DEL, which never waits for memory here.", "4.0.0", "O(N), N the number of keys")
+        .doc("Deletes keys; the same as DEL, which does not block to free memory.", "4.0.0", "O(N), N the number of keys")
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("unlink")),
     read("EXISTS", "key [key ...]", exists)
-        .doc("Counts those of the keys that exist, one named twice as two.", "1.0.0", "O(N), N the number of keys")
+        .doc("Counts the given keys that exist; a repeated key counts each time.", "1.0.0", "O(N), N the number of keys")
         .no_touch()
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RO"]]),
     read("TYPE", "key", kind)
-        .doc("Returns what kind of value a key holds.", "1.0.0", "O(1)")
+        .doc("Returns the type of a key's value.", "1.0.0", "O(1)")
         .no_touch()
         .flags(FAST)
         .access(&[&["RO"]]),
     read("TOUCH", "key [key ...]", exists)
-        .doc("Counts those of the keys that exist and marks them as used.", "3.2.1", "O(N), N the number of keys")
+        .doc("Counts the given keys that exist and marks them as used.", "3.2.1", "O(N), N the number of keys")
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RO"]]),
     write("EXPIRE", "key seconds [NX | XX | GT | LT]", expire::expire)
-        .doc("Lets a key expire after so many seconds.", "1.0.0", "O(1)")
+        .doc("Sets a key's time to live in seconds.", "1.0.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", expire::pexpire)
-        .doc("Lets a key expire after so many milliseconds.", "2.6.0", "O(1)")
+        .doc("Sets a key's time to live in milliseconds.", "2.6.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", expire::expireat)
-        .doc("Lets a key expire at a time in seconds.", "1.2.0", "O(1)")
+        .doc("Sets a key's expiry as a Unix time in seconds.", "1.2.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", expire::pexpireat)
-        .doc("Lets a key expire at a time in milliseconds.", "2.6.0", "O(1)")
+        .doc("Sets a key's expiry as a Unix time in milliseconds.", "2.6.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     read("TTL", "key", expire::ttl)
-        .doc("Returns in how many seconds a key expires.", "1.0.0", "O(1)")
+        .doc("Returns a key's time to live in seconds.", "1.0.0", "O(1)")
         .no_touch()
         .flags(FAST)
         .tips(&["nondeterministic_output"]),
     read("PTTL", "key", expire::pttl)
-        .doc("Returns in how many milliseconds a key expires.", "2.6.0", "O(1)")
+        .doc("Returns a key's time to live in milliseconds.", "2.6.0", "O(1)")
         .no_touch()
         .flags(FAST)
         .tips(&["nondeterministic_output"]),
@@ -96,18 +96,18 @@ pub const TABLE: &[Spec] = &[
         .no_touch()
         .flags(FAST),
     write("PERSIST", "key", expire::persist)
-        .doc("Lets a key live until it is deleted.", "2.2.0", "O(1)")
+        .doc("Removes a key's expiry.", "2.2.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("RENAME", "key newkey", rename)
-        .doc("Gives what a key holds another name, in place of whatever that named.", "1.0.0", "O(1)")
+        .doc("Renames a key, overwriting the destination.", "1.0.0", "O(1)")
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "update"]])
         .events(Events::Moves("rename_from", "rename_to"))
         .key_by_key(KeyByKey::Rename),
     write("RENAMENX", "key newkey", renamenx)
-        .doc("Gives what a key holds another name unless that is taken.", "1.0.0", "O(1)")
+        .doc("Renames a key unless the new name exists.", "1.0.0", "O(1)")
         .flags(FAST)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
@@ -118,7 +118,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("copy_to"))
         .reach(Reach::DatabasesFrom(3))
         .doc(
-            "Copies what a key holds to another name or database.",
+            "Copies a key's value to another key or database.",
             "6.2.0",
             "O(N), N the number of elements; O(1) for strings",
         )
@@ -129,7 +129,7 @@ pub const TABLE: &[Spec] = &[
         .in_draft(copy::move_key)
         .events(Events::Moves("move_from", "move_to"))
         .reach(Reach::DatabasesFrom(2))
-        .doc("Moves a key to another database unless it has one of that name.", "1.0.0", "O(1)")
+        .doc("Moves a key to another database unless it exists there.", "1.0.0", "O(1)")
         .flags(Flags::WRITE.and(FAST))
         .keys(Keys::FIRST),
     dump::DUMP,
@@ -145,7 +145,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),
     cluster("RANDOMKEY", "", keyspace::randomkey)
-        .doc("Returns any one key of the database.", "1.0.0", "O(1)")
+        .doc("Returns a random key of the database.", "1.0.0", "O(1)")
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
     cluster("KEYS", "pattern", keyspace::keys)
@@ -155,9 +155,9 @@ pub const TABLE: &[Spec] = &[
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"]),
     cluster("SCAN", "cursor [MATCH pattern] [COUNT count] [TYPE type]", keyspace::scan)
         .doc(
-            "Walks through the keys of the database in steps.",
+            "Iterates over the keys of the database.",
             "2.8.0",
-            "O(1) a step, O(N) the whole walk, N the number of keys",
+            "O(1) per call, O(N) for a full iteration, N the number of keys",
         )
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
@@ -170,7 +170,7 @@ pub const TABLE: &[Spec] = &[
         .doc(
             "Deletes all keys of the database.",
             "1.0.0",
-            "O(P), P the number of partitions; rows go in the background",
+            "O(P), P the number of partitions; rows are deleted in the background",
         )
         .flags(Flags::WRITE)
         .categories(&["keyspace", "dangerous"])
@@ -180,7 +180,7 @@ pub const TABLE: &[Spec] = &[
         .doc(
             "Deletes all keys of all databases.",
             "1.0.0",
-            "O(P), P the number of partitions; rows go in the background",
+            "O(P), P the number of partitions; rows are deleted in the background",
         )
         .flags(Flags::WRITE)
         .categories(&["keyspace", "dangerous"])
@@ -201,17 +201,17 @@ pub const TABLE: &[Spec] = &[
         .reads_undeclared_keys(sort::reads_undeclared_keys)
         .key_by_key(KeyByKey::Sort),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
-        .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
+        .doc("Inspects how a value is stored.", "2.2.3", "Depends on the subcommand")
         .children(OBJECT)
         .categories(&[]),
     cluster("WAIT", "numreplicas timeout", keyspace::wait)
-        .doc("Waits until so many other replicas have what this connection wrote.", "3.0.0", "O(1)")
+        .doc("Waits until the given number of other replicas have this connection's writes.", "3.0.0", "O(1)")
         .categories(CONNECTION)
         .tips(TO_ALL)
         .in_script(InScript::DoesNotWait(|| Reply::Int(0))),
     cluster("WAITAOF", "numlocal numreplicas timeout", keyspace::waitaof)
         .doc(
-            "Waits until this node and so many other replicas have on disk what this connection wrote.",
+            "Waits until this connection's writes are on disk locally and on the given number of replicas.",
             "7.2.0",
             "O(1)",
         )
@@ -226,18 +226,22 @@ const SORT_SYNTAX: &str = "key [BY pattern] [LIMIT offset count] [GET pattern [G
 const SORT_RO_SYNTAX: &str =
     "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]";
 const SORTING: &str =
-    "O(N*log(N)), N the number of elements, and a look at each key that a pattern names";
+    "O(N*log(N)), N the number of elements, plus a lookup of each key that a pattern names";
 const SORTED: &[&str] = &["set", "sortedset", "list", "dangerous"];
 const CONNECTION: &[&str] = &["connection"];
 const TO_ALL: &[&str] = &["request_policy:all_shards", "response_policy:agg_min"];
 
 const OBJECT: &[Spec] = &[
     object("ENCODING", object::encoding)
-        .doc("Returns how Redis would keep the string at a key.", "2.2.3", "O(1)")
+        .doc(
+            "Returns the encoding that Redis would use for a value.",
+            "2.2.3",
+            "O(1)",
+        )
         .tips(&["nondeterministic_output"]),
     object("FREQ", object::freq)
         .doc(
-            "Returns how often a key is used, on a logarithmic scale, if maxmemory-policy is one that goes by it.",
+            "Returns a key's logarithmic access frequency; requires an LFU maxmemory-policy.",
             "4.0.0",
             "O(1)",
         )
@@ -247,10 +251,18 @@ const OBJECT: &[Spec] = &[
         .doc("Lists the subcommands.", "6.2.0", "O(1)")
         .flags(Flags::LOADING.and(Flags::STALE)),
     object("IDLETIME", object::idletime)
-        .doc("Returns how many seconds ago a key was last used.", "2.2.3", "O(1)")
+        .doc(
+            "Returns how many seconds ago a key was last used.",
+            "2.2.3",
+            "O(1)",
+        )
         .tips(&["nondeterministic_output"]),
     object("REFCOUNT", object::refcount)
-        .doc("Returns how many owners Redis would count for the value.", "2.2.3", "O(1)")
+        .doc(
+            "Returns the reference count that Redis would report for a value.",
+            "2.2.3",
+            "O(1)",
+        )
         .tips(&["nondeterministic_output"]),
 ];
 

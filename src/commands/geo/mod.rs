@@ -23,16 +23,16 @@ pub use search::to_store;
 
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
-        .doc("Adds places to a sorted set, or moves them.", "3.2.0", "O(N), N the number of places")
+        .doc("Adds locations to a sorted set, or moves them.", "3.2.0", "O(N), N the number of locations")
         .access(&[&["RW", "update"]])
         .events(Events::Writes("zadd"))
         .mark(Mark::MayAddNothing),
     read("GEOPOS", "key [member [member ...]]", geopos)
-        .doc("Returns the longitudes and latitudes of places.", "3.2.0", "O(N), N the number of places"),
+        .doc("Returns the longitudes and latitudes of locations.", "3.2.0", "O(N), N the number of locations"),
     read("GEOHASH", "key [member [member ...]]", geohash)
-        .doc("Returns the geohashes of places.", "3.2.0", "O(N), N the number of places"),
+        .doc("Returns the geohashes of locations.", "3.2.0", "O(N), N the number of locations"),
     read("GEODIST", "key member1 member2 [M | KM | FT | MI]", geodist)
-        .doc("Returns how far two places are from each other.", "3.2.0", "O(1)"),
+        .doc("Returns the distance between two locations.", "3.2.0", "O(1)"),
     read(
         "GEOSEARCH",
         "key <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
@@ -40,7 +40,7 @@ pub const TABLE: &[Spec] = &[
          longitude latitude [longitude latitude ...]> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         search::geosearch,
     )
-    .doc("Returns the places within a circle, a rectangle or a polygon.", "6.2.0", NEAR),
+    .doc("Returns the locations within a circle, a rectangle or a polygon.", "6.2.0", NEAR),
     write(
         "GEOSEARCHSTORE",
         "destination source <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
@@ -48,7 +48,7 @@ pub const TABLE: &[Spec] = &[
          longitude latitude [longitude latitude ...]> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
         search::store,
     )
-    .doc("Writes the places within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
+    .doc("Writes the locations within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
     .keys(Keys::between(1, 2))
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("geosearchstore"))
@@ -59,7 +59,7 @@ pub const TABLE: &[Spec] = &[
          [ASC | DESC] [STORE key | STOREDIST key]",
         search::store,
     )
-    .doc("Returns the places within a circle, or writes them to a key.", "3.2.0", NEAR)
+    .doc("Returns the locations within a circle, or writes them to a key.", "3.2.0", NEAR)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 6), KeySearch::After("STOREDIST", 6)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
@@ -71,7 +71,7 @@ pub const TABLE: &[Spec] = &[
          [STORE key | STOREDIST key]",
         search::store,
     )
-    .doc("Returns the places within a circle around one, or writes them to a key.", "3.2.0", NEAR)
+    .doc("Returns the locations within a circle around a member, or writes them to a key.", "3.2.0", NEAR)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 5), KeySearch::After("STOREDIST", 5)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
@@ -83,18 +83,18 @@ pub const TABLE: &[Spec] = &[
          [ASC | DESC]",
         search::geosearch,
     )
-    .doc("Returns the places within a circle.", "3.2.10", NEAR)
+    .doc("Returns the locations within a circle.", "3.2.10", NEAR)
     .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument"),
     read(
         "GEORADIUSBYMEMBER_RO",
         "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]",
         search::geosearch,
     )
-    .doc("Returns the places within a circle around one.", "3.2.10", NEAR)
+    .doc("Returns the locations within a circle around a member.", "3.2.10", NEAR)
     .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments"),
 ];
 
-const NEAR: &str = "O(N+M*log(M)), N the places nearby, M those within";
+const NEAR: &str = "O(N+M*log(M)), N the locations nearby, M those in the area";
 
 const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Geo, Handler::Read(run)).keys(Keys::FIRST)

@@ -23,36 +23,36 @@ use crate::resp::Reply;
 /// Hash commands introduced after Redis 7.2.
 pub const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
-        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields")
+        .doc("Sets the time to live of hash fields in seconds.", "7.4.0", "O(N), N the number of fields")
         .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PX)
     })
-    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .doc("Sets the time to live of hash fields in milliseconds.", "7.4.0", "O(N), N the number of fields")
     .events(Events::Fields(field_events::of_expiry)),
     ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::EXAT)
     })
-    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields")
+    .doc("Sets the expiry of hash fields as a Unix time in seconds.", "7.4.0", "O(N), N the number of fields")
     .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PXAT)
     })
-    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .doc("Sets the expiry of hash fields as a Unix time in milliseconds.", "7.4.0", "O(N), N the number of fields")
     .events(Events::Fields(field_events::of_expiry)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
-        .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
+        .doc("Removes the expiry of hash fields.", "7.4.0", "O(N), N the number of fields")
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(field_events::PERSIST),
     reads_ttl("HTTL", |c, v| report_deadline(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
-        .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Returns the time to live of hash fields in seconds.", "7.4.0", "O(N), N the number of fields"),
     reads_ttl("HPTTL", |c, v| report_deadline(c, v, |end, now| end.saturating_sub(now)))
-        .doc("Returns in how many milliseconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Returns the time to live of hash fields in milliseconds.", "7.4.0", "O(N), N the number of fields"),
     reads_ttl("HEXPIRETIME", |c, v| report_deadline(c, v, |end, _| end.div_ceil(1000)))
-        .doc("Returns at which second fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Returns the expiry of hash fields as a Unix time in seconds.", "7.4.0", "O(N), N the number of fields"),
     reads_ttl("HPEXPIRETIME", |c, v| report_deadline(c, v, |end, _| end))
-        .doc("Returns at which millisecond fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Returns the expiry of hash fields as a Unix time in milliseconds.", "7.4.0", "O(N), N the number of fields"),
     write("HGETDEL", "key FIELDS numfields field [field ...]", getdel)
         .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
         .flags(Flags::FAST)
@@ -64,7 +64,7 @@ pub const LATER: &[Spec] = &[
          FIELDS numfields field [field ...]",
         getex,
     )
-    .doc("Returns fields of a hash and changes when they end.", "8.0.0", "O(N), N the number of fields")
+    .doc("Returns fields of a hash and changes their expiry.", "8.0.0", "O(N), N the number of fields")
     .flags(Flags::FAST)
     .access(&[&["RW", "access", "update"]])
     .events(Events::Fields(field_events::of_expiry)),
@@ -74,7 +74,7 @@ pub const LATER: &[Spec] = &[
          FIELDS numfields field value [field value ...]",
         setex,
     )
-    .doc("Writes fields of a hash and says when they end.", "8.0.0", "O(N), N the number of fields")
+    .doc("Sets fields of a hash and their expiry.", "8.0.0", "O(N), N the number of fields")
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .events(Events::Fields(setex_events)),

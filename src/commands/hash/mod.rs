@@ -26,7 +26,7 @@ use crate::resp::{Reply, ReplyShape};
 pub const TABLE: &[Spec] = &[
     write("HSET", "key field value [field value ...]", hset)
         .doc(
-            "Writes fields of a hash; creates the key if need be.",
+            "Writes fields of a hash; creates the key if needed.",
             "2.0.0",
             "O(N), N the number of fields",
         )
@@ -35,7 +35,7 @@ pub const TABLE: &[Spec] = &[
         .events(field_events::SET),
     write("HMSET", "key field value [field value ...]", hmset)
         .doc(
-            "Writes fields of a hash; creates the key if need be.",
+            "Writes fields of a hash; creates the key if needed.",
             "2.0.0",
             "O(N), N the number of fields",
         )
@@ -45,7 +45,7 @@ pub const TABLE: &[Spec] = &[
         .events(field_events::SET),
     write("HSETNX", "key field value", hsetnx)
         .doc(
-            "Writes a field of a hash unless it is there.",
+            "Writes a field of a hash unless it exists.",
             "2.0.0",
             "O(1)",
         )
@@ -63,7 +63,7 @@ pub const TABLE: &[Spec] = &[
         .events(field_events::DELETE),
     write("HINCRBY", "key field increment", hincrby)
         .doc(
-            "Adds to the integer in a field, 0 if there is none; concurrent ones all count.",
+            "Increments the integer in a field, starting from 0; concurrent increments all count.",
             "2.0.0",
             "O(1)",
         )
@@ -72,7 +72,7 @@ pub const TABLE: &[Spec] = &[
         .events(field_events::INCREMENT),
     write("HINCRBYFLOAT", "key field increment", hincrbyfloat)
         .doc(
-            "Adds to the number in a field, 0 if there is none; concurrent ones become siblings.",
+            "Increments the float in a field, starting from 0; concurrent increments become siblings.",
             "2.6.0",
             "O(1)",
         )
@@ -91,7 +91,7 @@ pub const TABLE: &[Spec] = &[
         )
         .flags(Flags::FAST),
     read("HEXISTS", "key field", hexists)
-        .doc("Says whether a hash has a field.", "2.0.0", "O(1)")
+        .doc("Checks whether a hash has a field.", "2.0.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("HSTRLEN", "key field", hstrlen)
@@ -136,7 +136,7 @@ pub const TABLE: &[Spec] = &[
         hscan,
     )
     .doc(
-        "Returns fields of a hash a part at a time.",
+        "Iterates over the fields of a hash.",
         "2.8.0",
         "O(N), N the number of fields returned",
     )

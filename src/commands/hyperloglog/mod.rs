@@ -23,7 +23,7 @@ use crate::resp::Reply;
 pub const TABLE: &[Spec] = &[
     write("PFADD", "key [element [element ...]]", pfadd)
         .doc(
-            "Notes elements in a HyperLogLog; creates the key if need be.",
+            "Adds elements to a HyperLogLog; creates the key if needed.",
             "2.8.9",
             "O(N), N the number of elements",
         )
@@ -37,7 +37,7 @@ pub const TABLE: &[Spec] = &[
         Handler::Read(pfcount),
     )
     .doc(
-        "Tells about how many different elements were noted, in all keys together.",
+        "Estimates the number of distinct elements in the union of HyperLogLogs.",
         "2.8.9",
         "O(N), N the number of keys",
     )
@@ -45,7 +45,7 @@ pub const TABLE: &[Spec] = &[
     .mark(Mark::CountsAsWrite),
     write("PFMERGE", "destkey [sourcekey [sourcekey ...]]", pfmerge)
         .doc(
-            "Notes in one HyperLogLog what others have noted.",
+            "Merges HyperLogLogs into one.",
             "2.8.9",
             "O(N), N the number of keys",
         )
@@ -55,7 +55,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("pfadd"))
         .key_by_key(KeyByKey::MergeCounts),
     write("PFDEBUG", "subcommand key", pfdebug)
-        .doc("Shows how a HyperLogLog is kept.", "2.8.9", "N/A")
+        .doc("Shows the internal state of a HyperLogLog.", "2.8.9", "N/A")
         .flags(Flags::DENYOOM.and(Flags::ADMIN))
         .keys(Keys::at(2))
         .access(&[&["RW", "access"]])

@@ -76,7 +76,7 @@ pub static TABLE: &[Spec] = &[
         .doc("Deletes JSON values.", SINCE, BY_VALUES)
         .events(Events::Edits("json.del")),
     write("JSON.FORGET", "key [path]", assignments::del)
-        .doc("Another name of JSON.DEL.", SINCE, BY_VALUES)
+        .doc("An alias of JSON.DEL.", SINCE, BY_VALUES)
         .events(Events::Edits("json.del")),
     read(
         "JSON.GET",
@@ -114,7 +114,7 @@ pub static TABLE: &[Spec] = &[
     .split(Combine::AllOk)
     .events(Events::Edits("json.mset")),
     write("JSON.NUMINCRBY", "key path value", updates::numincrby)
-        .doc("Adds to JSON numbers.", SINCE, BY_VALUES)
+        .doc("Increments JSON numbers.", SINCE, BY_VALUES)
         .events(Events::Edits("json.numincrby")),
     write("JSON.NUMMULTBY", "key path value", updates::nummultby)
         .doc("Multiplies JSON numbers.", SINCE, BY_VALUES)
@@ -169,7 +169,7 @@ static DEBUG: &[Spec] = &[
     read("MEMORY", "key [path]", queries::memory)
         .of("JSON.DEBUG")
         .doc(
-            "Returns how many bytes JSON values are stored in.",
+            "Returns the stored size of JSON values in bytes.",
             SINCE,
             BY_VALUES,
         )

@@ -147,8 +147,9 @@ impl Record {
 
     pub fn of(row: &Element, now: u64) -> Result<Record, Fault> {
         let decode = |data: Bytes| {
-            Record::decode(data)
-                .map_err(|error| Fault::Store(format!("a row of a JSON document: {error}")))
+            Record::decode(data).map_err(|error| {
+                Fault::Store(format!("invalid stored row of a JSON document: {error}"))
+            })
         };
         let mut record = decode(row.text(now))?;
         if row.cell.versions().len() > 1 {

@@ -16,7 +16,7 @@ const WAITS: Flags = Flags::BLOCKING;
 
 pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
     .doc(
-        "Removes the first element of the first list that has any, and waits for one.",
+        "Removes the first element of the first non-empty list; blocks if there is none.",
         "2.0.0",
         PER_KEY,
     )
@@ -29,7 +29,7 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
 
 pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .doc(
-        "Removes the last element of the first list that has any, and waits for one.",
+        "Removes the last element of the first non-empty list; blocks if there is none.",
         "2.0.0",
         PER_KEY,
     )
@@ -46,7 +46,7 @@ pub(super) const BLMPOP: Spec = write(
     blmpop,
 )
 .doc(
-    "Removes elements from an end of the first list that has any, and waits for one.",
+    "Removes elements from an end of the first non-empty list; blocks if there is none.",
     "7.0.0",
     PER_RETURNED,
 )
@@ -66,7 +66,7 @@ pub(super) const BLMOVE: Spec = write(
     blmove,
 )
 .doc(
-    "Moves an element from an end of a list to an end of another, and waits for one.",
+    "Moves an element from an end of a list to an end of another; blocks if there is none.",
     "6.2.0",
     "O(1)",
 )
@@ -79,7 +79,7 @@ pub(super) const BLMOVE: Spec = write(
 
 pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", brpoplpush)
     .doc(
-        "Moves the last element of a list to the beginning of another, and waits for one.",
+        "Moves the last element of a list to the beginning of another; blocks if there is none.",
         "2.2.0",
         "O(1)",
     )

@@ -30,7 +30,7 @@ pub use walk::{slice, walk};
 pub const TABLE: &[Spec] = &[
     write("LPUSH", "key element [element ...]", push_pop::lpush)
         .doc(
-            "Puts elements before a list; creates the key if need be.",
+            "Prepends elements to a list; creates the key if needed.",
             "1.0.0",
             PER_ELEMENT,
         )
@@ -39,7 +39,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Edits("lpush")),
     write("RPUSH", "key element [element ...]", push_pop::rpush)
         .doc(
-            "Puts elements behind a list; creates the key if need be.",
+            "Appends elements to a list; creates the key if needed.",
             "1.0.0",
             PER_ELEMENT,
         )
@@ -48,7 +48,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Edits("rpush")),
     write("LPUSHX", "key element [element ...]", push_pop::lpushx)
         .doc(
-            "Puts elements before a list that is there.",
+            "Prepends elements to an existing list.",
             "2.2.0",
             PER_ELEMENT,
         )
@@ -57,7 +57,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Edits("lpush")),
     write("RPUSHX", "key element [element ...]", push_pop::rpushx)
         .doc(
-            "Puts elements behind a list that is there.",
+            "Appends elements to an existing list.",
             "2.2.0",
             PER_ELEMENT,
         )
@@ -88,7 +88,7 @@ pub const TABLE: &[Spec] = &[
         push_pop::lmpop,
     )
     .doc(
-        "Removes elements from an end of the first list that has any.",
+        "Removes elements from an end of the first non-empty list.",
         "7.0.0",
         PER_RETURNED,
     )
@@ -147,9 +147,9 @@ pub const TABLE: &[Spec] = &[
         inner::lpos,
     )
     .doc(
-        "Returns at which index a list has an element.",
+        "Returns the index of matching elements in a list.",
         "6.0.6",
-        "O(N), N the number of elements looked at",
+        "O(N), N the number of elements examined",
     ),
     write("LSET", "key index element", inner::lset)
         .doc(
@@ -166,7 +166,7 @@ pub const TABLE: &[Spec] = &[
         inner::linsert,
     )
     .doc(
-        "Puts an element beside another one of a list.",
+        "Inserts an element before or after another element of a list.",
         "2.2.0",
         "O(N), N the number of elements before the pivot",
     )
@@ -175,15 +175,15 @@ pub const TABLE: &[Spec] = &[
     .events(Events::Edits("linsert")),
     write("LREM", "key count element", inner::lrem)
         .doc(
-            "Removes elements of a list that equal one.",
+            "Removes the elements of a list that equal a value.",
             "1.0.0",
-            "O(N), N the number of elements looked at",
+            "O(N), N the number of elements examined",
         )
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("lrem")),
     write("LTRIM", "key start stop", inner::ltrim)
         .doc(
-            "Removes all of a list but what lies from one index to another.",
+            "Trims a list to a range of indexes.",
             "1.0.0",
             "O(N), N the number removed",
         )
@@ -198,7 +198,7 @@ pub const TABLE: &[Spec] = &[
 
 const PER_ELEMENT: &str = "O(1) for each element";
 const PER_RETURNED: &str = "O(N), N the number of elements returned";
-const TO_INDEX: &str = "O(M+N/18000), M elements returned, once the N there are are counted, which the first call does";
+const TO_INDEX: &str = "O(M+N/18000) for M of N elements; the first call also counts all N";
 const TWO: Keys = Keys::between(1, 2);
 const INSERTS: &[&[&str]] = &[&["RW", "insert"]];
 const TAKES: &[&[&str]] = &[&["RW", "access", "delete"]];

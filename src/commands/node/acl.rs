@@ -37,12 +37,8 @@ pub static TABLE: &[Spec] = &[
         |call, session, host| host.acl(AclCommand::DryRun, call, session),
     )
     .flags(Flags::ADMIN)
-    .doc("Says whether a user may run a command.", "7.0.0", "O(1)."),
-    sub("GENPASS", "[bits]", gen_pass).doc(
-        "Makes a password that nobody can guess.",
-        "6.0.0",
-        "O(1)",
-    ),
+    .doc("Checks whether a user may run a command.", "7.0.0", "O(1)."),
+    sub("GENPASS", "[bits]", gen_pass).doc("Generates a secure random password.", "6.0.0", "O(1)"),
     sub("GETUSER", "username", |call, session, host| {
         host.acl(AclCommand::GetUser, call, session)
     })
@@ -71,7 +67,7 @@ pub static TABLE: &[Spec] = &[
     })
     .flags(Flags::ADMIN)
     .doc(
-        "Returns what this node has refused users lately.",
+        "Lists recent commands and logins that this node has refused.",
         "6.0.0",
         "O(N) with N being the number of entries shown.",
     ),
@@ -91,7 +87,7 @@ pub static TABLE: &[Spec] = &[
     .flags(Flags::ADMIN)
     .mark(Mark::ChangesUsers)
     .doc(
-        "Makes or changes a user, on all nodes.",
+        "Creates or changes a user, on all nodes.",
         "6.0.0",
         "O(N). Where N is the number of rules provided.",
     )

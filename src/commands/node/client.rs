@@ -14,7 +14,7 @@ use crate::resp::{Protocol, Reply};
 
 pub static TABLE: &[Spec] = &[
     sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).mark(Mark::ChangesTracking).doc(
-        "Says whether the next command's keys are tracked.",
+        "Sets whether the next command's keys are tracked.",
         "6.0.0",
         "O(1)",
     ),
@@ -30,7 +30,7 @@ pub static TABLE: &[Spec] = &[
         .doc("Describes this connection.", "6.2.0", "O(1)")
         .tips(&["nondeterministic_output"]),
     sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).flags(Flags::ADMIN).doc(
-        "Ends connections to this node.",
+        "Closes connections to this node.",
         "2.4.0",
         "O(N) where N is the number of client connections",
     ),
@@ -43,33 +43,33 @@ pub static TABLE: &[Spec] = &[
     .doc("Describes the connections to this node.", "2.4.0", "O(N) where N is the number of client connections")
     .tips(&["nondeterministic_output"]),
     sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Handler::Session(maint_notifications)).doc(
-        "Has the connection told where to go on before this node ends.",
+        "Enables notifications of where to reconnect before this node shuts down.",
         "8.4.0",
         "O(1)",
     ),
     sub("NO-EVICT", "<ON | OFF>", Handler::Session(no_evict)).flags(Flags::ADMIN).doc(
-        "Notes that the connection is not to be closed when memory is short.",
+        "Exempts the connection from client eviction.",
         "7.0.0",
         "O(1)",
     ),
     sub("NO-TOUCH", "<ON | OFF>", Handler::Session(no_touch)).doc(
-        "Notes that the connection's reads are not to count as use of a key.",
+        "Stops the connection's reads from updating key access statistics.",
         "7.2.0",
         "O(1)",
     ),
     sub("PAUSE", "timeout [WRITE | ALL]", Handler::Node(pause)).flags(Flags::ADMIN).doc(
-        "Makes commands on all nodes wait for some milliseconds.",
+        "Pauses commands on all nodes for the given milliseconds.",
         "3.0.0",
         "O(1)",
     )
     .mark(Mark::Pauses),
     sub("REPLY", "<ON | OFF | SKIP>", Handler::Session(reply)).doc(
-        "Chooses which commands are answered.",
+        "Turns replies to this connection on or off.",
         "3.2.0",
         "O(1)",
     ),
     sub("SETINFO", "<LIB-NAME libname | LIB-VER libver>", Handler::Session(set_info))
-        .doc("Notes name or version of the client library.", "7.2.0", "O(1)")
+        .doc("Sets the name or version of the client library.", "7.2.0", "O(1)")
         .tips(ALL_NODES),
     sub("SETNAME", "connection-name", Handler::Session(set_name))
         .doc("Names the connection.", "2.6.9", "O(1)")
@@ -91,12 +91,12 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     ),
     sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).doc(
-        "Wakes a connection that waits in a command.",
+        "Unblocks a connection that is in a blocking command.",
         "5.0.0",
         "O(log N) where N is the number of client connections",
     ),
     sub("UNPAUSE", "", Handler::Node(unpause)).flags(Flags::ADMIN).doc(
-        "Ends a pause.",
+        "Resumes paused clients.",
         "6.2.0",
         "O(N) Where N is the number of paused clients",
     )
@@ -190,7 +190,9 @@ fn maint_notifications(call: &Call, session: &mut Session, _: &dyn Host) -> Answ
         _ => return Err(SYNTAX.into()),
     };
     if wanted && session.protocol == Protocol::Resp2 {
-        return Err("ERR notices are pushes: they need RESP3, see HELLO".into());
+        return Err(
+            "ERR maintenance notifications are push messages and need RESP3, see HELLO".into(),
+        );
     }
     session.notices = if wanted { kind } else { Notices::Off };
     Ok(Reply::ok())
@@ -332,7 +334,7 @@ mod tests {
         let on = "CLIENT MAINT_NOTIFICATIONS ON";
         bench.check(
             on,
-            "-ERR notices are pushes: they need RESP3, see HELLO\r\n",
+            "-ERR maintenance notifications are push messages and need RESP3, see HELLO\r\n",
         );
         bench.run("HELLO 3");
         for (command, notices) in [

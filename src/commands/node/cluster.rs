@@ -20,88 +20,97 @@ use crate::resp::Reply;
 use crate::ring::slot::{SLOTS, Slot};
 
 pub static TABLE: &[Spec] = &[
-    accepted("ASKING", "").flags(Flags::FAST).categories(CONNECTION).doc(
-        "Lets a cluster client follow a key that moves; on the cluster face, where any node takes any key anyway.",
-        "3.0.0",
-        "O(1)",
-    ),
+    accepted("ASKING", "")
+        .flags(Flags::FAST)
+        .categories(CONNECTION)
+        .doc(
+            "Follows an ASK redirect; accepted on cluster-port, where any node serves any key.",
+            "3.0.0",
+            "O(1)",
+        ),
     Spec::new("CLUSTER", "", Group::Cluster, Handler::Container)
-        .doc("A container for commands about Redis Cluster.", "3.0.0", "Depends on subcommand.")
+        .doc(
+            "A container for commands about Redis Cluster.",
+            "3.0.0",
+            "Depends on subcommand.",
+        )
         .children(SUBCOMMANDS),
-    accepted("READONLY", "").flags(MODE).categories(CONNECTION).doc(
-        "Lets a cluster client read from replicas; on the cluster face only.",
-        "3.0.0",
-        "O(1)",
-    ),
-    accepted("READWRITE", "").flags(MODE).categories(CONNECTION).doc(
-        "Ends READONLY; on the cluster face only.",
-        "3.0.0",
-        "O(1)",
-    ),
+    accepted("READONLY", "")
+        .flags(MODE)
+        .categories(CONNECTION)
+        .doc(
+            "Lets a cluster client read from replicas; on cluster-port only.",
+            "3.0.0",
+            "O(1)",
+        ),
+    accepted("READWRITE", "")
+        .flags(MODE)
+        .categories(CONNECTION)
+        .doc("Ends READONLY; on cluster-port only.", "3.0.0", "O(1)"),
 ];
 
 static SUBCOMMANDS: &[Spec] = &[
     sub("ADDSLOTS", "slot [slot ...]", manage).flags(CHANGES).doc(
-        "Gives slots to the node; refused: this cluster does so by itself.",
+        "Assigns slots to the node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(N) where N is the total number of hash slot arguments",
     ),
     sub("ADDSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).flags(CHANGES).doc(
-        "Gives runs of slots to the node; refused: this cluster does so by itself.",
+        "Assigns slot ranges to the node; refused: the cluster manages this itself.",
         "7.0.0",
         "O(N) where N is the total number of the slots between the start slot and end slot arguments.",
     ),
     sub("BUMPEPOCH", "", manage)
         .flags(CHANGES)
-        .doc("Advances the epoch; refused: this cluster does so by itself.", "3.0.0", "O(1)")
+        .doc("Advances the epoch; refused: the cluster manages this itself.", "3.0.0", "O(1)")
         .tips(VARIES),
     sub("COUNT-FAILURE-REPORTS", "node-id", failure_reports)
         .flags(Flags::ADMIN)
         .doc(
-            "Counts reports that a node is away; on the cluster face only.",
+            "Counts a node's failure reports; on cluster-port only.",
             "3.0.0",
             "O(N) where N is the number of failure reports",
         )
         .tips(VARIES),
     swept("COUNTKEYSINSLOT", "slot", count_keys).doc(
-        "Counts the keys of a slot; on the cluster face only.",
+        "Counts the keys of a slot; on cluster-port only.",
         "3.0.0",
         "O(1)",
     ),
     sub("DELSLOTS", "slot [slot ...]", manage).flags(CHANGES).doc(
-        "Takes slots from the node; refused: this cluster does so by itself.",
+        "Removes slots from the node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(N) where N is the total number of hash slot arguments",
     ),
     sub("DELSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).flags(CHANGES).doc(
-        "Takes runs of slots from the node; refused: this cluster does so by itself.",
+        "Removes slot ranges from the node; refused: the cluster manages this itself.",
         "7.0.0",
         "O(N) where N is the total number of the slots between the start slot and end slot arguments.",
     ),
     sub("FAILOVER", "[FORCE | TAKEOVER]", manage).flags(CHANGES).doc(
-        "Makes a replica a master; refused: this cluster does so by itself.",
+        "Makes a replica a master; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
     sub("FLUSHSLOTS", "", manage).flags(CHANGES).doc(
-        "Takes all slots from the node; refused: this cluster does so by itself.",
+        "Removes all slots from the node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
     sub("FORGET", "node-id", manage).flags(CHANGES).doc(
-        "Removes a node; refused: this cluster does so by itself.",
+        "Removes a node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
     swept("GETKEYSINSLOT", "slot count", get_keys)
-        .doc("Lists keys of a slot; on the cluster face only.", "3.0.0", "O(N) where N is the number of requested keys")
+        .doc("Lists keys of a slot; on cluster-port only.", "3.0.0", "O(N) where N is the number of requested keys")
         .tips(VARIES),
     sub("HELP", "", help).flags(Flags::LOADING).doc(
-        "Lists the subcommands; on the cluster face only.",
+        "Lists the subcommands; on cluster-port only.",
         "5.0.0",
         "O(1)",
     ),
-    sub("INFO", "", info).doc("Describes the cluster; on the cluster face only.", "3.0.0", "O(1)").tips(VARIES),
+    sub("INFO", "", info).doc("Describes the cluster; on cluster-port only.", "3.0.0", "O(1)").tips(VARIES),
     sub("KEYSLOT", "key", key_slot).doc(
         "Returns the slot of a key.",
         "3.0.0",
@@ -109,58 +118,58 @@ static SUBCOMMANDS: &[Spec] = &[
     ),
     sub("LINKS", "", links)
         .doc(
-            "Lists links between nodes; on the cluster face only.",
+            "Lists links between nodes; on cluster-port only.",
             "7.0.0",
             "O(N) where N is the total number of Cluster nodes",
         )
         .tips(VARIES),
     sub("MEET", "ip port [cluster-bus-port]", manage).flags(CHANGES).doc(
-        "Adds a node; refused: this cluster does so by itself.",
+        "Adds a node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
-    sub("MYID", "", my_id).doc("Returns the node's id; on the cluster face only.", "3.0.0", "O(1)"),
+    sub("MYID", "", my_id).doc("Returns the node's id; on cluster-port only.", "3.0.0", "O(1)"),
     sub("MYSHARDID", "", my_id)
-        .doc("Returns the id of the node's shard; on the cluster face only.", "7.2.0", "O(1)")
+        .doc("Returns the id of the node's shard; on cluster-port only.", "7.2.0", "O(1)")
         .tips(VARIES),
     topology("NODES", nodes)
-        .doc("Lists the nodes; on the cluster face only.", "3.0.0", "O(N) where N is the total number of Cluster nodes")
+        .doc("Lists the nodes; on cluster-port only.", "3.0.0", "O(N) where N is the total number of Cluster nodes")
         .tips(VARIES),
     sub("REPLICAS", "node-id", replicas)
         .flags(Flags::ADMIN)
         .doc(
-            "Lists the replicas of a node; on the cluster face only.",
+            "Lists the replicas of a node; on cluster-port only.",
             "5.0.0",
             "O(N) where N is the number of replicas.",
         )
         .tips(VARIES),
     sub("REPLICATE", "node-id", manage).flags(CHANGES).doc(
-        "Makes the node a replica; refused: this cluster does so by itself.",
+        "Makes the node a replica; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
     sub("RESET", "[HARD | SOFT]", manage).flags(Flags::ADMIN.and(Flags::NOSCRIPT)).doc(
-        "Makes the node forget the cluster; refused: this cluster does so by itself.",
+        "Makes the node forget the cluster; refused: the cluster manages this itself.",
         "3.0.0",
         "O(N) where N is the number of known nodes. The command may execute a FLUSHALL as a side effect.",
     ),
     sub("SAVECONFIG", "", save_config).flags(CHANGES).doc(
-        "Writes the cluster's state to disk; on the cluster face only.",
+        "Writes the cluster's state to disk; on cluster-port only.",
         "3.0.0",
         "O(1)",
     ),
     sub("SET-CONFIG-EPOCH", "config-epoch", manage).flags(CHANGES).doc(
-        "Sets the epoch of a new node; refused: this cluster does so by itself.",
+        "Sets the epoch of a new node; refused: the cluster manages this itself.",
         "3.0.0",
         "O(1)",
     ),
     sub("SETSLOT", "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>", manage)
         .flags(CHANGES)
-        .doc("Says where a slot is; refused: this cluster does so by itself.", "3.0.0", "O(1)"),
+        .doc("Assigns a slot to a node; refused: the cluster manages this itself.", "3.0.0", "O(1)"),
     topology("SHARDS", shards)
         .flags(Flags::LOADING)
         .doc(
-            "Lists shards with their slots and nodes; on the cluster face only.",
+            "Lists shards with their slots and nodes; on cluster-port only.",
             "7.0.0",
             "O(N) where N is the total number of cluster nodes",
         )
@@ -168,7 +177,7 @@ static SUBCOMMANDS: &[Spec] = &[
     sub("SLAVES", "node-id", replicas)
         .flags(Flags::ADMIN)
         .doc(
-            "The former name of CLUSTER REPLICAS; on the cluster face only.",
+            "The former name of CLUSTER REPLICAS; on cluster-port only.",
             "3.0.0",
             "O(N) where N is the number of replicas.",
         )
@@ -177,7 +186,7 @@ static SUBCOMMANDS: &[Spec] = &[
     topology("SLOTS", slots)
         .flags(Flags::LOADING)
         .doc(
-            "Lists slots with their nodes; on the cluster face only.",
+            "Lists slots with their nodes; on cluster-port only.",
             "3.0.0",
             "O(N) where N is the total number of Cluster nodes",
         )
@@ -284,7 +293,7 @@ fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         .nodes
         .iter()
         .find(|node| node.myself)
-        .ok_or("ERR this node has no cluster face")?;
+        .ok_or("ERR this node has no cluster-port")?;
     Ok(Reply::bulk(me.id.clone()))
 }
 

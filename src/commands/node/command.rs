@@ -19,7 +19,7 @@ pub static TABLE: &[Spec] = &[
         |call, _, host| host.describe_commands(CommandQuery::Docs, call),
     )
     .doc(
-        "Documents commands.",
+        "Returns the documentation of commands.",
         "7.0.0",
         "O(N) where N is the number of commands to look up",
     )
@@ -51,7 +51,7 @@ pub static TABLE: &[Spec] = &[
         |call, _, host| host.describe_commands(CommandQuery::Info, call),
     )
     .doc(
-        "Describes commands for libraries.",
+        "Returns details of commands for client libraries.",
         "2.8.13",
         "O(N) where N is the number of commands to look up",
     )

@@ -19,7 +19,7 @@ pub static TABLE: &[Spec] = &[
     ),
     help::spec("CONFIG", Group::Server, "5.0.0"),
     sub("RESETSTAT", "", reset_stats)
-        .doc("Sets back the sums that INFO shows.", "2.0.0", "O(1)")
+        .doc("Resets the statistics that INFO shows.", "2.0.0", "O(1)")
         .tips(ALL_NODES),
     sub("REWRITE", "", rewrite)
         .doc(

@@ -39,7 +39,7 @@ pub static TABLE: &[Spec] = &[
         .categories(&[])
         .children(client::TABLE),
     Spec::new("ECHO", "message", Group::Connection, Handler::Node(echo))
-        .doc("Returns what it is given.", "1.0.0", "O(1)")
+        .doc("Returns the given message.", "1.0.0", "O(1)")
         .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
         .in_script(InScript::Echoes),
     Spec::new(
@@ -56,13 +56,13 @@ pub static TABLE: &[Spec] = &[
     .flags(HANDSHAKE)
     .secrets(Secrets::BehindAuth),
     Spec::new("PING", "[message]", Group::Connection, Handler::Node(ping))
-        .doc("Returns PONG, or what it is given.", "1.0.0", "O(1)")
+        .doc("Returns PONG, or the given message.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .mark(Mark::WhileSubscribed)
         .in_script(InScript::Echoes),
     Spec::new("QUIT", "", Group::Connection, Handler::Session(quit))
-        .doc("Ends the connection.", "1.0.0", "O(1)")
+        .doc("Closes the connection.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(HANDSHAKE)
         .deprecated("7.2.0", "just closing the connection")
@@ -70,7 +70,7 @@ pub static TABLE: &[Spec] = &[
         .mark(Mark::WhileSubscribed),
     Spec::new("RESET", "", Group::Connection, Handler::Session(reset))
         .doc(
-            "Makes the connection as it was when it began.",
+            "Resets the connection to its initial state.",
             "6.2.0",
             "O(1)",
         )

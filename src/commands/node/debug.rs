@@ -20,7 +20,7 @@ use crate::ring::Token;
 
 pub static TABLE: &[Spec] = &[
     sub("ERROR", "message", Handler::Node(error)).doc(
-        "Answers the message as an error.",
+        "Returns the message as an error.",
         "1.0.0",
         "O(1)",
     ),
@@ -28,9 +28,9 @@ pub static TABLE: &[Spec] = &[
     sub("OBJECT", "key", Handler::Read(describe))
         .keys(Keys::at(2))
         .access(&[&["RO"]])
-        .doc("Describes how a value is kept.", "1.0.0", "O(1)"),
+        .doc("Describes how a value is stored.", "1.0.0", "O(1)"),
     sub("PROTOCOL", "type", Handler::Node(protocol)).doc(
-        "Answers a value of a type of the protocol, for tests of parsers.",
+        "Returns a sample of a RESP type, for testing parsers.",
         "6.0.0",
         "O(1)",
     ),
@@ -45,7 +45,7 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     ),
     sub("SLEEP", "seconds", Handler::Cluster(sleep)).doc(
-        "Has all clients of this node wait for some seconds.",
+        "Blocks all clients of this node for the given seconds.",
         "1.0.0",
         "O(1)",
     ),

@@ -14,15 +14,15 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", doctor)
-        .doc("Says in words what took long.", "2.8.13", "O(1)")
+        .doc("Returns a readable latency report.", "2.8.13", "O(1)")
         .tips(EACH_NODE),
     sub("GRAPH", "event", graph)
-        .doc("Draws the samples of an event.", "2.8.13", "O(1)")
+        .doc("Draws a latency graph for an event.", "2.8.13", "O(1)")
         .tips(EACH_NODE),
     help::spec("LATENCY", Group::Server, "2.8.13"),
     sub("HISTOGRAM", "[command [command ...]]", histogram)
         .doc(
-            "Returns how many calls of each command took at most how long.",
+            "Returns a cumulative latency histogram for each command.",
             "7.0.0",
             "O(N) where N is the number of commands with latency information being retrieved.",
         )
@@ -43,7 +43,7 @@ pub static TABLE: &[Spec] = &[
         .tips(EACH_NODE),
     sub("RESET", "[event [event ...]]", reset)
         .doc(
-            "Forgets samples and answers of how many events.",
+            "Clears latency samples and returns the number of events reset.",
             "2.8.13",
             "O(1)",
         )
@@ -144,7 +144,7 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
         "LATENCY HISTOGRAM shows how long commands take, SLOWLOG GET which ones took long.\n";
     if events.is_empty() {
         return Ok(Reply::text(format!(
-            "Nothing was noted. CONFIG SET latency-monitor-threshold says from how many milliseconds on it is. {more}"
+            "No latency spikes were recorded. CONFIG SET latency-monitor-threshold sets the threshold in milliseconds. {more}"
         )));
     }
     let describe = |event: &LatencyEvent| {

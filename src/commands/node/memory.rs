@@ -17,14 +17,18 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", Handler::Node(doctor))
-        .doc("Says in words how memory is used.", "4.0.0", "O(1)")
+        .doc("Returns a readable memory report.", "4.0.0", "O(1)")
         .tips(EACH_SHARD),
     help::spec("MEMORY", Group::Server, "4.0.0"),
     sub("MALLOC-STATS", "", Handler::Node(malloc_stats))
         .doc("Returns the allocator's statistics.", "4.0.0", DEPENDS)
         .tips(EACH_SHARD),
     sub("PURGE", "", Handler::Node(purge))
-        .doc("Has the allocator give back what it can.", "4.0.0", DEPENDS)
+        .doc(
+            "Asks the allocator to release unused memory.",
+            "4.0.0",
+            DEPENDS,
+        )
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     sub("STATS", "", Handler::Node(stats))
         .doc("Describes the node's memory.", "4.0.0", "O(1)")
@@ -34,7 +38,7 @@ pub static TABLE: &[Spec] = &[
         .keys(Keys::at(2))
         .access(&[&["RO"]])
         .doc(
-            "Returns how many bytes a key and its value are stored in.",
+            "Returns the stored size of a key and its value in bytes.",
             "4.0.0",
             "O(N) where N is the number of samples.",
         ),
@@ -108,9 +112,9 @@ fn malloc_stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     let memory = host.facts().memory;
     let verdict = if memory.rss > memory.limit.saturating_mul(2) {
-        "More than twice of it is resident: look at clients in CLIENT LIST, or try MEMORY PURGE."
+        "Resident memory is more than twice that limit: check CLIENT LIST, or try MEMORY PURGE."
     } else {
-        "Nothing to complain of."
+        "No memory problems were found."
     };
     Ok(Reply::text(format!(
         "Rows are kept on disk; memory holds a cache of them, limited to {} bytes. {verdict}\n",

@@ -23,13 +23,13 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).doc(
-        "Subscribes to all channels that patterns fit.",
+        "Subscribes to channels that match patterns.",
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
     ),
     Spec::new("PUBLISH", "channel message", Group::PubSub, Handler::Node(publish))
         .doc(
-            "Sends a message to the subscribers of a channel, on all nodes; answers how many they are.",
+            "Sends a message to the subscribers of a channel, on all nodes; returns their number.",
             "2.0.0",
             "O(N+M) where N is the number of clients subscribed to the receiving channel and M is the total number of \
              subscribed patterns (by any client).",
@@ -48,7 +48,7 @@ pub static TABLE: &[Spec] = &[
     ),
     Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Handler::Node(publish_shard))
         .doc(
-            "Sends a message to the subscribers of a shard channel, on all nodes; answers how many they are.",
+            "Sends a message to the subscribers of a shard channel, on all nodes; returns their number.",
             "7.0.0",
             "O(N) where N is the number of clients subscribed to the receiving shard channel.",
         )
@@ -87,14 +87,14 @@ pub static TABLE: &[Spec] = &[
 
 static SUBCOMMANDS: &[Spec] = &[
     sub("CHANNELS", "[pattern]", channels).doc(
-        "Lists channels that somebody is subscribed to, on any node.",
+        "Lists channels that have subscribers, on any node.",
         "2.8.0",
         "O(N) where N is the number of active channels, and assuming constant time pattern matching (relatively short \
          channels and patterns)",
     ),
     help::spec("PUBSUB", Group::PubSub, "6.2.0"),
     sub("NUMPAT", "", patterns).doc(
-        "Counts the patterns that somebody is subscribed to, on any node.",
+        "Counts the patterns that have subscribers, on any node.",
         "2.8.0",
         "O(1)",
     ),
@@ -104,7 +104,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "O(N) for the NUMSUB subcommand, where N is the number of requested channels",
     ),
     sub("SHARDCHANNELS", "[pattern]", shard_channels).doc(
-        "Lists shard channels that somebody is subscribed to, on any node.",
+        "Lists shard channels that have subscribers, on any node.",
         "7.0.0",
         "O(N) where N is the number of active shard channels, and assuming constant time pattern matching (relatively \
          short shard channels).",

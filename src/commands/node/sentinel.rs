@@ -16,25 +16,29 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("CKQUORUM", "master-name", check_quorum).doc(
-        "Says whether this node can have keys written.",
+        "Checks whether this node can reach a write quorum.",
         "2.8.4",
         "O(1)",
     ),
     sub("GET-MASTER-ADDR-BY-NAME", "master-name", address).doc(
-        "Returns the address of the node to use.",
+        "Returns the address of the node advertised as master.",
         "2.8.4",
         "O(1)",
     ),
     help::spec("SENTINEL", Group::Server, "6.2.0"),
-    sub("MASTER", "master-name", master).doc("Describes the node to use.", "2.8.4", "O(1)"),
+    sub("MASTER", "master-name", master).doc(
+        "Describes the node advertised as master.",
+        "2.8.4",
+        "O(1)",
+    ),
     sub("MASTERS", "", masters).doc(
-        "Describes the node to use, under each set name.",
+        "Describes the advertised master for each master name.",
         "2.8.4",
         "O(1)",
     ),
     sub("MYID", "", my_id).doc("Returns the id of this node.", "6.2.0", "O(1)"),
     sub("REPLICAS", "master-name", replicas).doc(
-        "Describes all nodes but the one to use.",
+        "Describes all nodes except the advertised master.",
         "5.0.0",
         "O(N)",
     ),

@@ -21,10 +21,10 @@ use crate::resp::Reply;
 pub static TABLE: &[Spec] = &[
     container("ACL", "A container for commands about users and what they may do.", "6.0.0", acl::TABLE),
     node("BGREWRITEAOF", "", background_rewrite)
-        .doc("Does nothing, successfully: there is no log that grows.", "1.0.0", "O(1)")
+        .doc("Succeeds without effect: there is no append-only file to rewrite.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("BGSAVE", "[SCHEDULE]", background_save)
-        .doc("Has everything written to disk, without waiting for it.", "1.0.0", "O(1)")
+        .doc("Syncs all data to disk in the background.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("COMMAND", "", command::all)
         .arity(-1)
@@ -43,7 +43,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(Flags::STALE)),
     container("HOTKEYS", "A container for commands that find the most used keys.", "8.6.0", hotkeys::TABLE),
     node("INFO", "[section [section ...]]", info::info)
-        .doc("Describes this node and what it did.", "1.0.0", "O(1)")
+        .doc("Returns information and statistics about this node.", "1.0.0", "O(1)")
         .flags(ANYTIME)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .categories(&["dangerous"])
@@ -53,14 +53,14 @@ pub static TABLE: &[Spec] = &[
         .flags(ANYTIME.and(Flags::FAST))
         .tips(&["nondeterministic_output"])
         .categories(&["admin", "dangerous"]),
-    container("LATENCY", "A container for commands about how long things take.", "2.8.13", latency::TABLE),
+    container("LATENCY", "A container for latency monitoring commands.", "2.8.13", latency::TABLE),
     node("LOLWUT", "[VERSION version]", lolwut)
-        .doc("Draws a ring and tells the version.", "5.0.0", "")
+        .doc("Draws a ring and shows the version.", "5.0.0", "")
         .flags(Flags::READONLY.and(Flags::FAST)),
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
     container("MODULE", "A container for commands about modules.", "4.0.0", MODULE),
     Spec::new("MONITOR", "", Group::Server, Handler::Session(monitor))
-        .doc("Shows every command that any node is asked, as it comes.", "1.0.0", "")
+        .doc("Streams every command that any node receives.", "1.0.0", "")
         .flags(ADMINS.and(ANYTIME)),
     Spec::new("PSYNC", "replicationid offset", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)
@@ -73,7 +73,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(ANYTIME).and(Flags::ALLOW_BUSY))
         .internal(),
     node("REPLICAOF", "<host port | NO ONE>", replica_of)
-        .doc("Makes a replica of the node; refused, but for NO ONE.", "5.0.0", "O(1)")
+        .doc("Makes the node a replica; refused, except for NO ONE.", "5.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE)),
     node("ROLE", "", role)
         .doc(
@@ -84,11 +84,11 @@ pub static TABLE: &[Spec] = &[
         .flags(ANYTIME.and(Flags::NOSCRIPT).and(Flags::FAST))
         .categories(&["admin", "dangerous"]),
     node("SAVE", "", save)
-        .doc("Has everything written to disk.", "1.0.0", "O(N) where N is the total number of keys in all databases")
+        .doc("Syncs all data to disk.", "1.0.0", "O(N) where N is the total number of keys in all databases")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
     Spec::new("SHUTDOWN", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]", Group::Server, Handler::Session(shutdown))
         .doc(
-            "Stops the node; all acknowledged writes stay.",
+            "Stops the node; all acknowledged writes are kept.",
             "1.0.0",
             "O(N) when saving, where N is the total number of keys in all databases when saving data, otherwise O(1)",
         )
@@ -99,7 +99,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE))
         .deprecated("5.0.0", "`REPLICAOF`"),
     container("SENTINEL", "A container for commands of Sentinel clients.", "2.8.4", sentinel::TABLE),
-    container("SLOWLOG", "A container for commands about commands that took long.", "2.2.12", slowlog::TABLE),
+    container("SLOWLOG", "A container for slow log commands.", "2.2.12", slowlog::TABLE),
     Spec::new("SYNC", "", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)
         .doc("Sends a snapshot of the cluster, then its changes, without offsets.", "1.0.0", "")
@@ -157,8 +157,8 @@ const fn module_refused(name: &'static str, syntax: &'static str, since: &'stati
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING))
 }
 
-const NOT_A_REPLICA: &str = "ERR this node takes no part in Redis' replication as a replica: nodes are equal, \
-                             and a further one joins by being started with --join";
+const NOT_A_REPLICA: &str = "ERR this node takes no part in Redis' replication as a replica: nodes are equal, and you add a \
+                             node by starting it with --join";
 
 fn time(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     let now = host.now_us();

@@ -28,7 +28,7 @@ pub static TABLE: &[Spec] = &[
         ]),
     sub("RESET", "", reset)
         .doc(
-            "Forgets the slow commands.",
+            "Clears the slow log.",
             "2.2.12",
             "O(N) where N is the number of entries in the slowlog",
         )

@@ -43,7 +43,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .tips(SHARDS)
         .doc("Deletes a library and its functions.", "7.0.0", "O(1)"),
     sub("DUMP", "", |_, _| asked(AboutFunctions::Dump)).doc(
-        "Packs all libraries into one text, for FUNCTION RESTORE.",
+        "Serializes all libraries for FUNCTION RESTORE.",
         "7.0.0",
         "O(N) where N is the number of functions",
     ),
@@ -62,7 +62,7 @@ const SUBCOMMANDS: &[Spec] = &[
     .flags(Flags::ALLOW_BUSY)
     .tips(super::ONE)
     .doc(
-        "Ends the function that has run for too long.",
+        "Terminates the function that has run for too long.",
         "7.0.0",
         "O(1)",
     ),
@@ -81,7 +81,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .flags(WRITES.and(Flags::DENYOOM))
         .tips(SHARDS)
         .doc(
-            "Makes a library known to the cluster.",
+            "Loads a library into the cluster.",
             "7.0.0",
             "O(1) (considering compilation time is redundant)",
         ),
@@ -93,7 +93,7 @@ const SUBCOMMANDS: &[Spec] = &[
     .flags(WRITES.and(Flags::DENYOOM))
     .tips(SHARDS)
     .doc(
-        "Takes in libraries that FUNCTION DUMP has packed.",
+        "Restores libraries from a FUNCTION DUMP payload.",
         "7.0.0",
         "O(N) where N is the number of functions on the payload",
     ),
@@ -101,7 +101,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .flags(Flags::ALLOW_BUSY)
         .tips(STATS)
         .doc(
-            "Says which function runs, and how many there are.",
+            "Returns the running function and the number of functions.",
             "7.0.0",
             "O(1)",
         ),

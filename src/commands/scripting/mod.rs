@@ -22,28 +22,23 @@ pub static TABLE: &[Spec] = &[
     eval(
         "EVALSHA",
         "sha1",
-        "Runs a script that the cluster knows, by the SHA-1 of its text.",
+        "Runs a cached script by its SHA-1 digest.",
         "2.6.0",
     )
     .access(ANY),
     eval(
         "EVALSHA_RO",
         "sha1",
-        "Runs a script that the cluster knows, which may not write.",
+        "Runs a cached read-only script by its SHA-1 digest.",
         "7.0.0",
     )
     .flags(Flags::READONLY)
     .access(READS),
-    eval(
-        "EVAL_RO",
-        "script",
-        "Runs a script that may not write.",
-        "7.0.0",
-    )
-    .flags(Flags::READONLY)
-    .access(READS),
+    eval("EVAL_RO", "script", "Runs a read-only script.", "7.0.0")
+        .flags(Flags::READONLY)
+        .access(READS),
     functions::fcall("FCALL", "Runs a function.").access(ANY),
-    functions::fcall("FCALL_RO", "Runs a function that may not write.")
+    functions::fcall("FCALL_RO", "Runs a read-only function.")
         .flags(Flags::READONLY)
         .access(READS),
     functions::CONTAINER,
@@ -94,12 +89,12 @@ const SCRIPT: &[Spec] = &[
         "O(1)",
     ),
     sub("EXISTS", "sha1 [sha1 ...]", Handler::Cluster(exists)).tips(EVERY).doc(
-        "Says which scripts the cluster knows.",
+        "Checks whether scripts are in the script cache.",
         "2.6.0",
         "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
     ),
     sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).tips(NODES).doc(
-        "Forgets all scripts, on all nodes.",
+        "Clears the script cache on all nodes.",
         "2.6.0",
         "O(N) with N being the number of scripts in cache",
     ),
@@ -107,14 +102,14 @@ const SCRIPT: &[Spec] = &[
     sub("KILL", "", Handler::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
         .flags(Flags::ALLOW_BUSY)
         .tips(ONE)
-        .doc("Ends the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
+        .doc("Terminates the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
     sub("LOAD", "script", Handler::Cluster(load)).flags(Flags::STALE).tips(NODES).doc(
-        "Makes a script known to the cluster without running it.",
+        "Loads a script into the cluster's cache without running it.",
         "2.6.0",
         "O(N) with N being the length in bytes of the script body.",
     ),
     sub("SHOW", "sha1", Handler::Cluster(show)).flags(Flags::STALE).doc(
-        "Returns the text of a script that the cluster knows.",
+        "Returns the source of a cached script.",
         "8.0.0",
         "O(1)",
     ),

@@ -28,7 +28,7 @@ pub use algebra::{Operation, combine, replace};
 pub const TABLE: &[Spec] = &[
     write("SADD", "key member [member ...]", sadd)
         .doc(
-            "Adds members to a set; creates the key if need be.",
+            "Adds members to a set; creates the key if needed.",
             "1.0.0",
             "O(N), N the number of members added",
         )
@@ -64,12 +64,12 @@ pub const TABLE: &[Spec] = &[
         .tips(&["nondeterministic_output"])
         .events(Events::Edits("spop")),
     read("SISMEMBER", "key member", sismember)
-        .doc("Says whether a set has a member.", "1.0.0", "O(1)")
+        .doc("Checks whether a set has a member.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("SMISMEMBER", "key member [member ...]", smismember)
         .doc(
-            "Says of each of several members whether a set has it.",
+            "Checks whether each given member is in a set.",
             "6.2.0",
             "O(N), N the number of members",
         )
@@ -95,16 +95,16 @@ pub const TABLE: &[Spec] = &[
         .tips(&["nondeterministic_output"]),
     read("SSCAN", "key cursor [MATCH pattern] [COUNT count]", sscan)
         .doc(
-            "Returns members of a set a part at a time.",
+            "Iterates over the members of a set.",
             "2.8.0",
             "O(N), N the number of members returned",
         )
         .tips(&["nondeterministic_output"]),
     read("SINTER", "key [key ...]", algebra::sinter)
         .doc(
-            "Returns the members that all of several sets have.",
+            "Returns the intersection of sets.",
             "1.0.0",
-            "O(N*M), N the smallest, M the number of sets",
+            "O(N*M), N the size of the smallest set, M the number of sets",
         )
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
@@ -114,9 +114,9 @@ pub const TABLE: &[Spec] = &[
         algebra::sintercard,
     )
     .doc(
-        "Returns how many members all of several sets have.",
+        "Returns the size of the intersection of sets.",
         "7.0.0",
-        "O(N*M), N the smallest, M the number of sets",
+        "O(N*M), N the size of the smallest set, M the number of sets",
     )
     .keys(Keys::COUNTED)
     .key_by_key(KeyByKey::CountCommon(Kind::Set)),
@@ -126,9 +126,9 @@ pub const TABLE: &[Spec] = &[
         algebra::sinterstore,
     )
     .doc(
-        "Writes the members that all of several sets have to a key.",
+        "Stores the intersection of sets in a key.",
         "1.0.0",
-        "O(N*M), N the smallest, M the number of sets",
+        "O(N*M), N the size of the smallest set, M the number of sets",
     )
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
@@ -137,9 +137,9 @@ pub const TABLE: &[Spec] = &[
     .key_by_key(KeyByKey::StoreSet(Operation::Inter)),
     read("SUNION", "key [key ...]", algebra::sunion)
         .doc(
-            "Returns the members that any of several sets has.",
+            "Returns the union of sets.",
             "1.0.0",
-            "O(N), N the number of members of all",
+            "O(N), N the number of members in all sets",
         )
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
@@ -149,9 +149,9 @@ pub const TABLE: &[Spec] = &[
         algebra::sunionstore,
     )
     .doc(
-        "Writes the members that any of several sets has to a key.",
+        "Stores the union of sets in a key.",
         "1.0.0",
-        "O(N), N the number of members of all",
+        "O(N), N the number of members in all sets",
     )
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
@@ -160,9 +160,9 @@ pub const TABLE: &[Spec] = &[
     .key_by_key(KeyByKey::StoreSet(Operation::Union)),
     read("SDIFF", "key [key ...]", algebra::sdiff)
         .doc(
-            "Returns the members of a set that no other of several has.",
+            "Returns the difference of sets.",
             "1.0.0",
-            "O(N*M), N the first, M the others",
+            "O(N*M), N the size of the first set, M the number of other sets",
         )
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
@@ -172,9 +172,9 @@ pub const TABLE: &[Spec] = &[
         algebra::sdiffstore,
     )
     .doc(
-        "Writes the members of a set that no other of several has to a key.",
+        "Stores the difference of sets in a key.",
         "1.0.0",
-        "O(N*M), N the first, M the others",
+        "O(N*M), N the size of the first set, M the number of other sets",
     )
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)

@@ -52,7 +52,7 @@ pub enum SideRow {
 impl SideRow {
     pub fn parse(name: &Bytes) -> Result<SideRow, Fault> {
         SideRow::read(&mut Reader::new(name.clone()))
-            .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
+            .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
     }
 
     fn read(reader: &mut Reader) -> Decoded<SideRow> {

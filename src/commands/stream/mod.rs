@@ -51,14 +51,14 @@ pub const TABLE: &[Spec] = &[
          [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
         add::xadd,
     )
-    .doc("Adds an entry to a stream; creates the key if need be.", "5.0.0", "O(1), and O(N) to trim N entries")
+    .doc("Adds an entry to a stream; creates the key if needed.", "5.0.0", "O(1), and O(N) to trim N entries")
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
     .events(Events::Computed(add_events))
     .mark(Mark::Bookkeeping),
     write("XCFGSET", "key [IDMP-DURATION idmp-duration] [IDMP-MAXSIZE idmp-maxsize]", producers::xcfgset)
-        .doc("Sets how much a stream remembers of idempotent producers.", "8.6.0", "O(N) to forget N messages")
+        .doc("Sets how many idempotent message ids a stream retains, and for how long.", "8.6.0", "O(N) to discard N messages")
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .argument_kinds(&[("idmp-duration", ArgumentKind::Integer), ("idmp-maxsize", ArgumentKind::Integer)])
@@ -81,7 +81,7 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xdel")),
     write("XDELEX", "key [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xdelex)
-        .doc("Removes entries, with regard to consumer groups.", "8.2.0", "O(N*M), for N ids and M groups")
+        .doc("Removes stream entries, with options for their consumer group references.", "8.2.0", "O(N*M), for N ids and M groups")
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Computed(delete_events))
@@ -103,11 +103,11 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("XRANGE", "key start end [COUNT count]", |c, v| range(c, v, Way::Up))
-        .doc("Returns entries of a stream, the first first.", "5.0.0", "O(N), N the number of entries returned"),
+        .doc("Returns a range of stream entries, oldest first.", "5.0.0", "O(N), N the number of entries returned"),
     read("XREVRANGE", "key end start [COUNT count]", |c, v| range(c, v, Way::Down))
-        .doc("Returns entries of a stream, the last first.", "5.0.0", "O(N), N the number of entries returned"),
+        .doc("Returns a range of stream entries, newest first.", "5.0.0", "O(N), N the number of entries returned"),
     read("XREAD", "[COUNT count] [BLOCK milliseconds] <STREAMS key [key ...] id [id ...]>", read::xread)
-        .doc("Returns entries of streams behind given ids.", "5.0.0", "O(N), N the number of entries returned")
+        .doc("Returns entries of streams after the given ids.", "5.0.0", "O(N), N the number of entries returned")
         .flags(Flags::BLOCKING)
         .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 1)]))
         .waits(read::FOR_ENTRIES)
@@ -120,7 +120,7 @@ pub const TABLE: &[Spec] = &[
         read::xreadgroup,
     )
     .doc(
-        "Delivers entries that no consumer of a group was given, or returns again what this one has.",
+        "Delivers new entries to a consumer of a group, or returns its pending entries.",
         "5.0.0",
         "O(N), N the number of entries returned; with CLAIM, of all that are pending",
     )
@@ -147,7 +147,7 @@ pub const TABLE: &[Spec] = &[
         .mark(Mark::Bookkeeping),
     read("XPENDING", "key group [[IDLE min-idle-time] start end count [consumer]]", pending::xpending)
         .doc(
-            "Returns what was delivered to a group and not acknowledged.",
+            "Returns the entries delivered to a group but not acknowledged.",
             "5.0.0",
             "O(N), N the number of entries returned; for the summary, of all that are pending",
         )
@@ -159,21 +159,21 @@ pub const TABLE: &[Spec] = &[
          [FORCE] [JUSTID] [LASTID lastid]",
         pending::xclaim,
     )
-    .doc("Gives entries that others did not acknowledge to a consumer.", "5.0.0", "O(N), N the number of ids")
+    .doc("Transfers pending entries to a consumer.", "5.0.0", "O(N), N the number of ids")
     .flags(Flags::FAST)
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
     .events(Events::Computed(consumer_events))
     .mark(Mark::Bookkeeping),
     write("XAUTOCLAIM", "key group consumer min-idle-time start [COUNT count] [JUSTID]", pending::xautoclaim)
-        .doc("The same for whatever has been pending for so long, a part at a time.", "6.2.0", "O(1) if COUNT is small")
+        .doc("Scans for idle pending entries and transfers them to a consumer.", "6.2.0", "O(1) if COUNT is small")
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
         .events(Events::Computed(consumer_events))
         .mark(Mark::Bookkeeping),
-    container("XGROUP", GROUPS).doc("Changes consumer groups.", "5.0.0", "Depends on the subcommand"),
-    container("XINFO", INFO).doc("Tells of streams and their groups.", "5.0.0", "Depends on the subcommand"),
+    container("XGROUP", GROUPS).doc("Manages consumer groups.", "5.0.0", "Depends on the subcommand"),
+    container("XINFO", INFO).doc("Inspects streams and their consumer groups.", "5.0.0", "Depends on the subcommand"),
 ];
 
 const GROUPS: &[Spec] = &[
@@ -204,9 +204,9 @@ const GROUPS: &[Spec] = &[
     write("DELCONSUMER", "key group consumer", groups::delete_consumer)
         .of("XGROUP")
         .doc(
-            "Removes a consumer and what it has from a group.",
+            "Removes a consumer and its pending entries from a group.",
             "5.0.0",
-            "O(N), N the number of entries that it has",
+            "O(N), N the number of the consumer's pending entries",
         )
         .keys(SECOND)
         .access(&[&["RW", "delete"]])
@@ -230,7 +230,7 @@ const GROUPS: &[Spec] = &[
         groups::set_id,
     )
     .of("XGROUP")
-    .doc("Sets the id that a group was last given.", "5.0.0", "O(1)")
+    .doc("Sets the last delivered id of a group.", "5.0.0", "O(1)")
     .keys(SECOND)
     .access(&[&["RW", "update"]])
     .events(Events::Edits("xgroup-setid"))
@@ -259,7 +259,7 @@ const INFO: &[Spec] = &[
     read("STREAM", "key [FULL [COUNT count]]", info::stream)
         .of("XINFO")
         .doc(
-            "Returns what a stream knows of itself.",
+            "Returns information about a stream.",
             "5.0.0",
             "O(1); with FULL O(N), N the number of entries shown",
         )

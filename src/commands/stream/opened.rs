@@ -712,7 +712,7 @@ pub(super) fn sides_of<T>(
     let sides = visible.values().map(|(version, value)| {
         let said = read(&mut Reader::new(value.data.whole().clone()));
         said.map(|said| (version.dot.actor, said))
-            .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
+            .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
     });
     sides.collect()
 }
@@ -721,7 +721,7 @@ pub(super) fn sides_of<T>(
 /// delivery wins.
 pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault> {
     PendingEntry::read(&mut Reader::new(row.text(now)))
-        .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
+        .map_err(|error| Fault::Store(format!("invalid pending entry of a stream: {error}")))
 }
 
 /// A sort key that orders rows by write time.

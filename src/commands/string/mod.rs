@@ -36,7 +36,7 @@ pub const TABLE: &[Spec] = &[
          [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         set::set,
     )
-    .doc("Writes a string in place of whatever the key held; creates the key if need be.", "1.0.0", "O(1)")
+    .doc("Sets a key to a string, overwriting any existing value.", "1.0.0", "O(1)")
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
     .events(Events::Writes("set"))
@@ -47,17 +47,17 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["OW", "insert"]])
         .events(Events::Writes("set")),
     write("SETEX", "key seconds value", set::setex)
-        .doc("Writes a string that expires after so many seconds.", "2.0.0", "O(1)")
+        .doc("Writes a string that expires after the given seconds.", "2.0.0", "O(1)")
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("PSETEX", "key milliseconds value", set::psetex)
-        .doc("Writes a string that expires after so many milliseconds.", "2.6.0", "O(1)")
+        .doc("Writes a string that expires after the given milliseconds.", "2.6.0", "O(1)")
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("GETSET", "key value", set::getset)
-        .doc("Writes a string and returns the one before it.", "1.0.0", "O(1)")
+        .doc("Sets a string and returns the previous value.", "1.0.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .events(Events::Writes("set")),
@@ -107,7 +107,7 @@ pub const TABLE: &[Spec] = &[
     .events(Events::Writes("set"))
     .key_by_key(KeyByKey::SetAllExpiring),
     write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
-        .doc("Deletes a key, if its string or digest compares as asked.", "8.4.0", "O(N), N the length compared")
+        .doc("Deletes a key if its value or digest meets a condition.", "8.4.0", "O(N), N the length compared")
         .flags(Flags::FAST)
         .access(&[&["RW", "delete", "variable_flags"]])
         .events(Events::Writes("del"))
@@ -121,7 +121,7 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns the XXH3 hash of a string.", "8.4.0", "O(N), N the length")
         .flags(Flags::FAST),
     write("APPEND", "key value", edit::append)
-        .doc("Adds to the end of a string; creates the key if need be.", "2.0.0", "O(N), N the new length")
+        .doc("Adds to the end of a string; creates the key if needed.", "2.0.0", "O(N), N the new length")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Writes("append")),
@@ -131,7 +131,7 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RO"]]),
     write("SETRANGE", "key offset value", edit::setrange)
         .doc(
-            "Overwrites a part of a string, padding it with zero bytes up to there.",
+            "Overwrites a part of a string, padding it with zero bytes as needed.",
             "2.2.0",
             "O(N), N the new length",
         )
@@ -143,23 +143,23 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns a part of a string: the former name of GETRANGE.", "1.0.0", "O(1)")
         .deprecated("2.0.0", "`GETRANGE`"),
     write("INCR", "key", |call, draft| add(call, draft, 1))
-        .doc("Adds one to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
+        .doc("Increments the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECR", "key", |call, draft| add(call, draft, -1))
-        .doc("Takes one from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
+        .doc("Decrements the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBY", "key increment", incrby)
-        .doc("Adds to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
+        .doc("Increments the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECRBY", "key decrement", decrby)
-        .doc("Takes from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
+        .doc("Decrements the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBYFLOAT", "key increment", incrbyfloat)
-        .doc("Adds to the number at a key, 0 if there is none; concurrent ones become siblings.", "2.6.0", "O(1)")
+        .doc("Increments the float at a key, starting from 0; concurrent increments become siblings.", "2.6.0", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrbyfloat"))
         .argument_kinds(&[("increment", ArgumentKind::Double)]),

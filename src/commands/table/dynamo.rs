@@ -13,7 +13,7 @@ use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE}
 /// The parent command `DYNAMO`.
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(
-        "Siblings, contexts, quorums, and where keys lie.",
+        "A container for commands about siblings, quorums and data placement.",
         SINCE,
         "Depends on the subcommand",
     )

@@ -16,9 +16,9 @@ pub(super) const WITH: Spec = sub(
     Handler::Prefix(with),
 )
 .doc(
-    "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
+    "Runs one command with a quorum of its own; with REPORT, reports which replicas answered.",
     SINCE,
-    "As the command that follows",
+    "Same as the wrapped command",
 )
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]));
 pub(super) const TRACE: Spec = sub(
@@ -27,9 +27,9 @@ pub(super) const TRACE: Spec = sub(
     Handler::Prefix(trace),
 )
 .doc(
-    "Runs one command and says what became of it, step by step, with the time of each.",
+    "Runs one command and returns a timed trace of its execution.",
     SINCE,
-    "As the command that follows",
+    "Same as the wrapped command",
 )
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]))
 .mark(Mark::Traces);

@@ -17,7 +17,7 @@ const WAITS: Flags = Flags::BLOCKING.and(Flags::FAST);
 
 pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzpopmin)
     .doc(
-        "Removes the member with the lowest score of the first sorted set that is there, and waits for one.",
+        "Removes the member with the lowest score of the first non-empty sorted set; blocks if there is none.",
         "5.0.0",
         PER_KEY,
     )
@@ -30,7 +30,7 @@ pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzp
 
 pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzpopmax)
     .doc(
-        "Removes the member with the highest score of the first sorted set that is there, and waits for one.",
+        "Removes the member with the highest score of the first non-empty sorted set; blocks if there is none.",
         "5.0.0",
         PER_KEY,
     )
@@ -47,7 +47,7 @@ pub(super) const BZMPOP: Spec = write(
     bzmpop,
 )
 .doc(
-    "Removes members from an end of the first sorted set that is there, and waits for one.",
+    "Removes members from an end of the first non-empty sorted set; blocks if there is none.",
     "7.0.0",
     FOR_EACH,
 )

@@ -12,7 +12,7 @@ use crate::commands::core::syntax::ArgumentKind;
 
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)
-        .doc("Adds members to a sorted set, or gives them other scores.", "1.2.0", FOR_EACH)
+        .doc("Adds members to a sorted set, or updates their scores.", "1.2.0", FOR_EACH)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(super::add_events))
@@ -37,7 +37,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Edits("zremrangebyscore"))
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     write("ZREMRANGEBYLEX", "key min max", range::zremrangebylex)
-        .doc("Removes a range of members from a sorted set in which all have one score.", "2.8.9", RANGE)
+        .doc("Removes a lexicographical range of members from a sorted set.", "2.8.9", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebylex")),
     write("ZPOPMIN", "key [count]", pop::zpopmin)
@@ -51,7 +51,7 @@ pub const TABLE: &[Spec] = &[
         .access(POPS)
         .events(Events::Edits("zpopmax")),
     write("ZMPOP", "numkeys key [key ...] <MIN | MAX> [COUNT count]", pop::zmpop)
-        .doc("Removes members from an end of the first sorted set that is there, and returns them.", "7.0.0", FOR_EACH)
+        .doc("Removes members from an end of the first non-empty sorted set, and returns them.", "7.0.0", FOR_EACH)
         .keys(Keys::COUNTED)
         .access(POPS)
         .waits(blocking::NEVER)
@@ -69,7 +69,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST)
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZLEXCOUNT", "key min max", range::zlexcount)
-        .doc("Returns how many members lie between two, where all have one score.", "2.8.9", RANK)
+        .doc("Counts the members in a lexicographical range.", "2.8.9", RANK)
         .flags(Flags::FAST),
     read("ZSCORE", "key member", zscore)
         .doc("Returns the score of a member of a sorted set.", "1.2.0", "O(1)")
@@ -98,10 +98,10 @@ pub const TABLE: &[Spec] = &[
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZRANGEBYLEX", "key min max [LIMIT offset count]", range::zrangebylex)
-        .doc("Returns the members between two, where all have one score.", "2.8.9", RANGE)
+        .doc("Returns the members in a lexicographical range.", "2.8.9", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument"),
     read("ZREVRANGEBYLEX", "key max min [LIMIT offset count]", range::zrevrangebylex)
-        .doc("Returns the members between two, the last first, where all have one score.", "2.8.9", RANGE)
+        .doc("Returns the members in a lexicographical range, in reverse order.", "2.8.9", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments"),
     write("ZRANGESTORE", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", range::zrangestore)
         .doc("Writes a range of a sorted set to a key.", "6.2.0", RANGE)
@@ -114,45 +114,45 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
         .tips(&["nondeterministic_output"]),
     read("ZSCAN", "key cursor [MATCH pattern] [COUNT count] [NOSCORES]", zscan)
-        .doc("Returns members and scores a part at a time.", "2.8.0", "O(N), N the number of members returned")
+        .doc("Iterates over the members and scores of a sorted set.", "2.8.0", "O(N), N the number of members returned")
         .tips(&["nondeterministic_output"]),
     read(
         "ZUNION",
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
         algebra::zunion,
     )
-    .doc("Returns the members that any of several sorted sets has.", "6.2.0", ALL)
+    .doc("Returns the union of sorted sets.", "6.2.0", ALL)
     .keys(Keys::COUNTED),
     read(
         "ZINTER",
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
         algebra::zinter,
     )
-    .doc("Returns the members that all of several sorted sets have.", "6.2.0", SMALLEST)
+    .doc("Returns the intersection of sorted sets.", "6.2.0", SMALLEST)
     .keys(Keys::COUNTED),
     read("ZDIFF", "numkeys key [key ...] [WITHSCORES]", algebra::zdiff)
-        .doc("Returns the members of a sorted set that no other of several has.", "6.2.0", SMALLEST)
+        .doc("Returns the difference of sorted sets.", "6.2.0", SMALLEST)
         .keys(Keys::COUNTED),
     read("ZINTERCARD", "numkeys key [key ...] [LIMIT limit]", algebra::zintercard)
-        .doc("Returns how many members all of several sorted sets have.", "7.0.0", SMALLEST)
+        .doc("Returns the size of the intersection of sorted sets.", "7.0.0", SMALLEST)
         .keys(Keys::COUNTED)
         .key_by_key(KeyByKey::CountCommon(Kind::Zset)),
     store(
         "ZUNIONSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
-    .doc("Writes the members that any of several sorted sets has to a key.", "2.0.0", ALL)
+    .doc("Stores the union of sorted sets in a key.", "2.0.0", ALL)
     .events(Events::Writes("zunionstore"))
     .key_by_key(KeyByKey::StoreSorted),
     store(
         "ZINTERSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
-    .doc("Writes the members that all of several sorted sets have to a key.", "2.0.0", SMALLEST)
+    .doc("Stores the intersection of sorted sets in a key.", "2.0.0", SMALLEST)
     .events(Events::Writes("zinterstore"))
     .key_by_key(KeyByKey::StoreSorted),
     store("ZDIFFSTORE", "destination numkeys key [key ...]").doc(
-        "Writes the members of a sorted set that no other of several has to a key.",
+        "Stores the difference of sorted sets in a key.",
         "6.2.0",
         SMALLEST,
     )
@@ -162,8 +162,8 @@ pub const TABLE: &[Spec] = &[
 
 pub(super) const FOR_EACH: &str = "O(N), N the number of members named or returned";
 const RANGE: &str = "O(N), N the number of members in the range";
-const RANK: &str = "O(N/18000) once the N members are counted, which the first call does";
-const ALL: &str = "O(N+M*log(M)), N the members of all, M those of the result";
+const RANK: &str = "O(N/18000) for N members; the first call also counts all N";
+const ALL: &str = "O(N+M*log(M)), N the members of all inputs, M those of the result";
 const SMALLEST: &str =
     "O(N*K+M*log(M)), N the members of the smallest or first, K the number of keys, M the result";
 

@@ -112,7 +112,7 @@ impl Draft<'_> {
     pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
             self.scope.reaches(db),
-            "a draft works in a database beyond its reach"
+            "a pending write accessed a database outside its scope"
         );
         let own = std::mem::replace(&mut self.scope.context.region.db, db);
         let done = work(self);

@@ -15,7 +15,7 @@ use crate::storage::StoreError;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum BackupError {
-    #[error("this node may have forgotten what it held and has not caught up: back up another one")]
+    #[error("this node may have lost data and has not caught up: back up another node")]
     Amnesiac,
     #[error("this node is still {} the backup {name}", .stage.name())]
     Busy { stage: BackupStage, name: String },
@@ -44,51 +44,51 @@ pub enum BackupError {
     FileRemoved,
 
     #[error(
-        "it was made in this very cluster, where what was deleted since stays deleted: 'DYNAMO.RESTORE {0} ANEW' writes its keys anew"
+        "the backup is from this cluster, so keys deleted since then would stay deleted: 'DYNAMO.RESTORE {0} MISSING' restores them as new writes"
     )]
     SameCluster(String),
     #[error(
-        "most of it was deleted here since, and would stay deleted: 'DYNAMO.RESTORE {0} ANEW' writes its keys anew"
+        "most keys of the backup have since been deleted here, and would stay deleted: 'DYNAMO.RESTORE {0} MISSING' restores them as new writes"
     )]
     MostlyDeleted(String),
     #[error(
-        "it was made with {theirs} partitions and this cluster has {ours}: found one with as many or more"
+        "the backup was made with {theirs} partitions and this cluster has {ours}: create a cluster with at least as many"
     )]
     MorePartitions { theirs: u16, ours: u16 },
-    #[error("it has a database {0} and this node has none: raise databases")]
+    #[error("the backup has a database {0}, which this node lacks: raise databases")]
     NoDatabase(u8),
-    #[error("its files are of different clusters: restore one after the other")]
+    #[error("the backup's files are from different clusters: restore them separately")]
     MixedClusters,
-    #[error("it holds no users: it was made by a node of 0.2.0 or older, or beside one")]
+    #[error("the backup holds no users: it was made while a node ran 0.2.0 or older")]
     NoUsers,
     #[error(
-        "its keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
+        "the backup's keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
     )]
     LibrariesNotWritten(String),
-    #[error("a region was dropped meanwhile: begin again")]
+    #[error("a partition was dropped from this node during the operation: try again")]
     RegionDropped,
 
-    #[error("a backup that does not say where it is from")]
+    #[error("the backup does not identify its source")]
     NoOrigin,
-    #[error("rows of no region")]
+    #[error("the backup has rows that belong to no region")]
     NoRegion,
-    #[error("a row of no key")]
+    #[error("the backup has a row that belongs to no key")]
     NoKey,
-    #[error("a row that lies outside of its region")]
+    #[error("the backup has a row outside of its region")]
     OutsideRegion,
     #[error("the regions of a file are not in order")]
     Unordered,
 
     #[error(
-        "a part of it may lie at {}, which cannot be asked for it: start what is down, or add 'partial'",
+        "part of the backup may be on {}, which cannot be queried: start the nodes that are down, or add 'partial'",
         .0.join(" and ")
     )]
     NodesAway(Vec<String>),
     #[error("{0} cannot read its file: {1}")]
     PeerRefused(NodeId, PeerRefusal),
-    #[error("{0} gave an answer that does not fit")]
+    #[error("{0} sent an unexpected response")]
     PeerMisanswered(NodeId),
-    #[error("{0} has a part of it and does not answer: {1}")]
+    #[error("{0} has part of the backup and does not answer: {1}")]
     PeerSilent(NodeId, CallError),
 
     /// Writing a restored key failed with this error reply.

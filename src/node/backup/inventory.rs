@@ -34,11 +34,11 @@ impl BackupCoverage {
     pub fn gaps(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
-            (true, true) => "it has no manifest".to_owned(),
-            (false, true) => format!("it lacks the files of {missing}"),
+            (true, true) => "the backup has no manifest".to_owned(),
+            (false, true) => format!("the backup lacks the files of {missing}"),
             (true, false) => format!("the files of {unreachable} cannot be reached"),
             (false, false) => format!(
-                "it lacks the files of {missing}, and those of {unreachable} cannot be reached"
+                "the backup lacks the files of {missing}, and those of {unreachable} cannot be reached"
             ),
         }
     }

@@ -118,7 +118,7 @@ impl Backups {
     ) -> Result<(), BackupError> {
         let source = match self.summarize(site, file).await {
             Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
-            Ok(_) => damage("it differs from what was written"),
+            Ok(_) => damage("the file read back differs from the data written"),
             Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => {
                 source
             }

@@ -75,7 +75,7 @@ pub(super) fn receive_batch(
             .map(|(number, _)| *number)
             .chain([count])
             .is_sorted_by(|a, b| a < b),
-        "the exceptions of a batch of {count} are {exceptions:?}"
+        "a batch of {count} changes has an invalid list of exceptions: {exceptions:?}"
     );
     let acknowledgement = Acknowledgement { count, exceptions };
     let stored = stored(node, ticket, Response::UpTo(acknowledgement));

@@ -149,5 +149,5 @@ pub(super) fn acknowledge(node: &Arc<Node>, from: NodeId, applied: Unanswered) -
 }
 
 fn no_delta() -> Fault {
-    Fault::Store("that is no delta".into())
+    Fault::Store("a replicated change cannot be decoded".into())
 }

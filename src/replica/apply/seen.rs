@@ -51,7 +51,7 @@ impl Replica {
         for (row, raw) in &rows {
             let cell = decode(raw)?;
             let element = element_seen(head, row)
-                .ok_or_else(|| Fault::Store("a row of sums of no element".into()))?;
+                .ok_or_else(|| Fault::Store("a counter row belongs to no element".into()))?;
             seen.push((element, seen_over(cell.versions().iter())));
             taken.push((row, cell));
         }

@@ -193,11 +193,11 @@ impl ApplyPath<'_> {
         // A long command on reserved keys may have stored rows whose dots this record would lack.
         check!(
             state.fence.is_none(),
-            "{region} is recorded during a reservation"
+            "the state of {region} was saved while a large write had reserved it"
         );
         check!(
             state.clock.highest(state.dot(0).actor) <= state.counter,
-            "the clock of {region} has own dots that were not issued"
+            "the clock of {region} has local versions that this node never issued"
         );
         let record = Change::put(Space::Clocks, record_key(region), state.record());
         let ticket = self.intake.submit([record], &[])?;

@@ -122,7 +122,7 @@ impl BlobTable {
     pub fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
         check!(
             self.0.contains_key(&id),
-            "blob {id:016x} is released more often than rows name it"
+            "blob {id:016x} is released more often than it is referenced"
         );
         let (blob, uses) = self.0.get(&id)?.clone();
         if uses > 1 {
@@ -160,7 +160,9 @@ impl NewBlob {
 
     pub(super) fn finish_blob(self) -> Result<Arc<Blob>, Fault> {
         if self.written != self.blob.len {
-            return Err(Fault::Store("a large value has another length".into()));
+            return Err(Fault::Store(
+                "a large value has an unexpected length".into(),
+            ));
         }
         self.writer.finish().map_err(unwritten)?;
         Ok(Arc::new(self.blob))

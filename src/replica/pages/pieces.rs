@@ -43,7 +43,9 @@ impl Pages {
                 Ok(reference(blob.id, blob.len))
             }
             None if piece.large().is_none() => Ok(piece.clone()),
-            None => Err(Fault::Store("the bytes of an intent are missing".into())),
+            None => Err(Fault::Store(
+                "the data of a pending transaction (intent) is missing".into(),
+            )),
         };
         pieces.iter().map(keep).collect()
     }

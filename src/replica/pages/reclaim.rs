@@ -60,7 +60,7 @@ impl Pages {
         let mut unused: BTreeSet<u64> = listed.into_iter().collect();
         if let Some(lost) = self.blobs.lock().ids().find(|id| !unused.remove(id)) {
             return Err(StoreError::Damaged(
-                format!("blobs/{lost:016x} is gone").into(),
+                format!("blobs/{lost:016x} is missing").into(),
             ));
         }
         self.blob_store.unused.lock().extend(unused);
@@ -95,7 +95,7 @@ impl Pages {
         for id in unused {
             // If the deletion fails, the next start finds the blob again.
             if let Err(error) = self.blob_store.files.remove(id) {
-                tracing::warn!("A deleted value still takes room: {error}");
+                tracing::warn!("Could not free the disk space of a deleted value: {error}");
             }
         }
         self.remove_rows(committed)

@@ -285,7 +285,7 @@ fn a_store_that_has_lost_a_blob_does_not_open() {
         .remove(store.blobs().list().unwrap()[0])
         .unwrap();
     let error = Replica::open(store, options(2)).map(drop).unwrap_err();
-    assert!(error.to_string().contains("is gone"), "{error}");
+    assert!(error.to_string().contains("is missing"), "{error}");
 }
 
 #[test]

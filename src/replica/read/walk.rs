@@ -170,7 +170,7 @@ impl RowReader<'_> {
     ) -> Result<(RowKey, Arc<Cell>), Fault> {
         let row = Bytes::copy_from_slice(row);
         let parts = RowKey::decode(row.clone())
-            .map_err(|error| Fault::Store(format!("a row key: {error}")))?;
+            .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
         match (clear, cell.summary()) {
             // The stored key summary may predate the range tombstone.

@@ -97,7 +97,7 @@ impl ExpiryIndex {
         {
             check!(
                 self.sum.keys > 0 && self.sum.ms >= end.into(),
-                "a deadline leaves an index that has not counted it"
+                "a removed expiry time was not counted in the expiry index"
             );
             self.sum.keys = self.sum.keys.saturating_sub(1);
             self.sum.ms = self.sum.ms.saturating_sub(end.into());

@@ -109,11 +109,11 @@ impl Reclaimer<'_> {
         let after = state.forgotten();
         enforce!(
             after.clock.is_empty() && after.clear.is_none(),
-            "{region} keeps its clock without its rows"
+            "{region} dropped its rows but kept its clock"
         );
         enforce!(
             after.dot(after.counter) == state.dot(state.counter),
-            "{region} forgets its dot counter"
+            "{region} lost its write counter"
         );
         let record = Change::put(Space::Clocks, record_key(region), after.record());
         let removed = rows

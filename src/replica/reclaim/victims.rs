@@ -179,7 +179,7 @@ impl VictimPicker {
                 }
             });
             if let Err(fault) = walked {
-                tracing::debug!(%region, %fault, "not sampled for eviction");
+                tracing::debug!(%region, %fault, "could not sample keys for eviction");
             }
             if left == 0 {
                 break;

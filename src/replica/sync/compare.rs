@@ -155,7 +155,7 @@ impl AntiEntropy<'_> {
         }
         enforce!(
             is_proven(&state.syncs_in_flight),
-            "{region} joins a clock before its rows are proven to have arrived"
+            "{region} merged a peer's clock before verifying that all rows had arrived"
         );
         if let Some(clear) = &peer.clear
             && !state.clock.covers(clear)

@@ -51,7 +51,7 @@ pub enum ExportError {
     #[error("{0} does not answer")]
     Silent(String),
     /// A coordinator has dropped its state for this export.
-    #[error("a node has restarted, or has given up the export")]
+    #[error("a node has restarted, or has aborted the export")]
     Lost,
     /// Writes resumed before all nodes had taken their snapshots.
     #[error("the nodes took more than half of peer-timeout-ms for their snapshots")]
@@ -60,10 +60,10 @@ pub enum ExportError {
     #[error("{} exports and replicas are being served already", feed::MAX_FEEDS)]
     TooMany,
     /// The layout changed while the export began.
-    #[error("partitions are changing hands")]
+    #[error("partitions are moving between nodes")]
     LayoutChanged,
     /// The libraries of functions cannot be read.
-    #[error("too few nodes answer for the functions")]
+    #[error("too few nodes responded to read the function libraries")]
     NoFunctions,
     /// The named node refused a request.
     #[error("{0}: {1}")]
@@ -102,7 +102,7 @@ impl Export {
         for _ in 1..TRIES {
             match Export::try_begin(coordinator, scope, wants).await {
                 Ok(export) => return Ok(export),
-                Err(error) => tracing::debug!(%error, "a snapshot is tried again"),
+                Err(error) => tracing::debug!(%error, "retrying a snapshot for an export"),
             }
             sleep(RETRY_AFTER).await;
         }

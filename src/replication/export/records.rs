@@ -87,5 +87,5 @@ impl Records {
 }
 
 pub(super) fn decode_row(row: &Bytes) -> Result<RowKey, Fault> {
-    RowKey::decode(row.clone()).map_err(|error| Fault::Store(format!("the name of a row: {error}")))
+    RowKey::decode(row.clone()).map_err(|error| Fault::Store(format!("invalid row name: {error}")))
 }

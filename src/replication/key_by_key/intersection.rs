@@ -75,7 +75,9 @@ impl Fallback<'_> {
         };
         match self.plain(name, [key.clone()]).await?.reply {
             Reply::Int(count) => Ok(Input { key, kind, count }),
-            _ => Err(Finished::not_done("a number of members was expected")),
+            _ => Err(Finished::not_done(
+                "unexpected internal reply: a member count was expected",
+            )),
         }
     }
 
@@ -95,7 +97,9 @@ impl Fallback<'_> {
         };
         let args = [std::slice::from_ref(set.key), &members].concat();
         let Reply::Array(answers) = self.plain(name, args).await?.reply else {
-            return Err(Finished::not_done("an answer for each member was expected"));
+            return Err(Finished::not_done(
+                "unexpected internal reply: one result per member was expected",
+            ));
         };
         let present = members
             .into_iter()

@@ -57,7 +57,9 @@ impl Fallback<'_> {
             return Ok(Reply::Nil.into());
         };
         let Some(Reply::Bulk(element)) = popped.pop() else {
-            return Err(Finished::unknown("the coordinator answered something else"));
+            return Err(Finished::unknown(
+                "the coordinator sent an unexpected reply",
+            ));
         };
         let push = |end, key, element: Bytes| {
             self.plain(
@@ -74,7 +76,9 @@ impl Fallback<'_> {
             Err(refused) => {
                 let back = push(from, source, element).await;
                 back.map_err(|_| {
-                    Finished::unknown("an element was taken and could be put nowhere")
+                    Finished::unknown(
+                        "an element was popped but could not be pushed to either list",
+                    )
                 })?;
                 Err(refused)
             }

@@ -252,7 +252,9 @@ impl Fallback<'_> {
         } else {
             keys.split_first()
         };
-        let (target, sources) = split.ok_or_else(|| Finished::not_done("keys were expected"))?;
+        let (target, sources) = split.ok_or_else(|| {
+            Finished::not_done("unexpected internal reply: a list of keys was expected")
+        })?;
         let mut rows = self.gather_rows(sources.iter().copied()).await?;
         let members = self.over(&mut rows, |view| combine(&call, view))?;
         let exported_elements = members
@@ -324,7 +326,8 @@ impl Fallback<'_> {
         let done = self
             .run_internal(self.task.db, ".PARCELS", vec![key.clone(), from])
             .await?;
-        let odd = || Finished::not_done("rows of a collection were expected");
+        let odd =
+            || Finished::not_done("unexpected internal reply: rows of a collection were expected");
         let Reply::Array(parts) = done.reply else {
             return Err(odd());
         };
@@ -374,8 +377,9 @@ impl Fallback<'_> {
                 .chain(page.iter().map(element_export::encode))
                 .collect();
             let filled = self.run_internal(db, ".FILL", args).await;
-            let filled = filled
-                .map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
+            let filled = filled.map_err(|_| {
+                Finished::unknown("the key was only partly written under its new name")
+            })?;
             put.wrote.append(&filled.wrote);
             from = next;
         }
@@ -492,8 +496,10 @@ impl Fallback<'_> {
             Reply::Nil => Ok(None),
             Reply::Array(parts) => read_of(parts)
                 .map(Some)
-                .ok_or_else(|| Finished::not_done("an image without a value")),
-            _ => Err(Finished::not_done("an image was expected")),
+                .ok_or_else(|| Finished::not_done("a serialized key has no value")),
+            _ => Err(Finished::not_done(
+                "unexpected internal reply: a serialized key was expected",
+            )),
         }
     }
 
@@ -527,7 +533,9 @@ impl Fallback<'_> {
             )
             .await;
         removed.map_err(|_| {
-            Finished::unknown("it is there under its new name and may still be under the old one")
+            Finished::unknown(
+                "the key exists under its new name and may still exist under the old name",
+            )
         })
     }
 

@@ -121,7 +121,7 @@ fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
     if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
         Some(Finished::unknown(
-            "not all of its keys' replicas answered as they should",
+            "the replicas of some keys did not respond as expected",
         ))
     } else {
         Some(failed.clone())

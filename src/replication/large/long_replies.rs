@@ -200,7 +200,7 @@ impl Source {
     async fn part(&self) -> Result<(u64, Vec<Reply>), Broken> {
         let answer = self.parts.next(FetchRequest::Part).await;
         let answer = answer.map_err(|error| match error {
-            PartError::Silent(_) => Broken("the node that has it does not answer".into()),
+            PartError::Silent(_) => Broken("the node that holds the reply does not answer".into()),
             PartError::Refused(why) => Broken(why.to_string()),
         })?;
         match self.transfers.fetch_answer(self.node, answer).await {
@@ -208,7 +208,9 @@ impl Source {
                 let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
             }
-            Ok(_) => Err(Broken("the node that has it answers something else".into())),
+            Ok(_) => Err(Broken(
+                "the node that holds the reply sent an unexpected response".into(),
+            )),
             Err(error) => Err(Broken(error.to_string())),
         }
     }

@@ -32,7 +32,7 @@ const WINDOW: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// The peer did not deliver the data.
-    #[error("a transfer broke off")]
+    #[error("a transfer was interrupted")]
     Broken,
     /// This node cannot store the data, for example for lack of memory or disk space.
     #[error(transparent)]

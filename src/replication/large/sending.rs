@@ -188,7 +188,9 @@ impl Transfers {
         let mut lend = |piece: &Text| match piece.large() {
             Some(LargeText::Open(_)) if self.lends_to(peer) => {
                 let loan = self.lend(piece.clone(), region);
-                let loan = loan.ok_or_else(|| Fault::Busy("too much is lent".into()))?;
+                let loan = loan.ok_or_else(|| {
+                    Fault::Busy("too much data is waiting to be fetched by other nodes".into())
+                })?;
                 Ok(Some(LargeText::Lent(loan).into()))
             }
             Some(LargeText::Open(_)) => {

@@ -130,7 +130,7 @@ impl GivenLeases {
             check!(
                 self.core.replica.terms().latest(*partition) < *term
                     || !self.forbids(*partition, *term),
-                "term {term} of {partition:?} goes ahead while another node holds a lease"
+                "term {term} of {partition:?} started while another node holds a lease"
             );
         }
     }

@@ -110,11 +110,13 @@ impl Coordinator {
                 Ok(Reply::ok())
             }
             ClusterCall::Migrate(_) => {
-                return Finished::not_done("only the server connects to other servers");
+                return Finished::not_done(
+                    "this command connects to another server and requires a client connection",
+                );
             }
             ClusterCall::Status => {
                 return Finished::not_done(
-                    "only whoever serves a connection knows how all nodes are",
+                    "cluster status is available only on a client connection",
                 );
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {

@@ -20,7 +20,7 @@ pub enum SweepError {
     ClearUnanswered(NodeId),
     #[error("another node coordinates these keys as well")]
     Rival,
-    #[error("the step that clears the keys has failed")]
+    #[error("the transaction that clears the keys has failed")]
     StepFailed,
     /// A takeover has not ended in time.
     #[error("the outcome of an earlier write is not known yet")]

@@ -112,7 +112,9 @@ impl ValueScrubber<'_> {
             match self.fetch_copy_from(peer, region, row).await {
                 Ok(true) => return true,
                 Ok(false) => {}
-                Err(error) => tracing::debug!(%peer, %error, "no copy of a damaged value"),
+                Err(error) => {
+                    tracing::debug!(%peer, %error, "could not fetch an intact copy of a damaged value")
+                }
             }
         }
         false

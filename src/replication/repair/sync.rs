@@ -48,7 +48,7 @@ pub enum CatchUpError {
     #[error("this node has not caught up with the others: too few replicas answered")]
     FewAnswers,
     /// The pull did not end in time.
-    #[error("this node has not caught up with the others: there is too much to pull")]
+    #[error("this node has not caught up with the others: there is too much data to fetch")]
     TooMuch,
 }
 
@@ -87,10 +87,10 @@ pub enum SyncError {
     #[error("the peer does not answer")]
     Away,
     /// The region was dropped or rolled back on one side meanwhile.
-    #[error("the region changed its incarnation")]
+    #[error("the region was reset during the sync")]
     Changed,
     /// Verification found rows that had not arrived.
-    #[error("rows were missed")]
+    #[error("the sync missed some rows")]
     Missed,
     /// This node's rows could not be read or changed.
     #[error(transparent)]
@@ -534,7 +534,7 @@ impl Syncs {
         let count = missing.len();
         self.core.replica.anti_entropy().note_missed(count);
         tracing::error!(
-            "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
+            "{region}: {count} rows from node {peer} did not arrive: the sync is restarted"
         );
         for row in &missing {
             let mut all = self.ask_row(peer, region, row, Vec::new()).await?;

@@ -307,7 +307,7 @@ impl Coordinator {
                 }),
                 Reply::Error(_) => Err(finished),
                 _ => Err(Finished::not_done(
-                    "the coordinator answered something else",
+                    "the coordinator sent an unexpected reply",
                 )),
             }
         });

@@ -244,7 +244,9 @@ impl Ballot {
             let forgotten =
                 applied.and_then(|()| forget(&self.coordinator, &proposal.intent, committed));
             is_whole &= forgotten
-                .inspect_err(|fault| tracing::debug!(%fault, "a step was not applied"))
+                .inspect_err(
+                    |fault| tracing::debug!(%fault, "a committed transaction could not be applied"),
+                )
                 .is_ok();
         }
         if !is_whole {

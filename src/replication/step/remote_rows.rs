@@ -331,7 +331,7 @@ impl RowSource for RemoteRows {
         let (row, parts) = self
             .pages
             .get(&paged.id)
-            .ok_or_else(|| Fault::Store("a value of no row".into()))?;
+            .ok_or_else(|| Fault::Store("a fetched value belongs to no row".into()))?;
         if let Some((start, bytes)) = parts
             .iter()
             .find(|(start, bytes)| *start <= range.start && range.end <= start + bytes.len())
@@ -472,7 +472,7 @@ pub(super) fn answer(
                     .is_some_and(|it| it.id == id && start <= end && end <= it.len)
             });
             let text =
-                text.ok_or_else(|| Fault::Store("a value has changed under its lock".into()))?;
+                text.ok_or_else(|| Fault::Store("a value changed while it was locked".into()))?;
             Found::Pages {
                 id,
                 start,

@@ -99,7 +99,7 @@ impl Tracking {
                 })
             };
             if let Some(Err(fault)) = blocking(&*self.env, find).await {
-                tracing::debug!(%region, %fault, "siblings not read");
+                tracing::debug!(%region, %fault, "could not read a key's siblings");
             }
         }
     }

@@ -190,7 +190,7 @@ impl Replicator {
         // See rule 7 (terms): after a restart this node could otherwise claim the same term again.
         check!(
             under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
-            "a write leaves under term {:?}, which this node has not stored",
+            "a write was sent under term {:?}, which this node has not stored",
             under.term
         );
         let is_large = self.transfers.is_large(&delta);

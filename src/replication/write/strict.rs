@@ -378,13 +378,13 @@ impl UnfencedWriter {
             let terms = match self.ask_for_terms(region, &dots).await {
                 KnownTerms::Terms(terms) => terms,
                 KnownTerms::Forgotten => {
-                    tracing::trace!(%region, ?dots, "several values stay, since their terms are unknown");
+                    tracing::trace!(%region, ?dots, "keeping all concurrent values, since their coordinator terms are unknown");
                     continue;
                 }
                 KnownTerms::TooFew => return Ok(false),
             };
             let latest = terms.iter().copied().max().unwrap_or(Term::NONE);
-            tracing::trace!(%region, ?dots, ?terms, "of several values those stay that were written under {latest}");
+            tracing::trace!(%region, ?dots, ?terms, "keeping only the concurrent values written under term {latest}");
             let deposed = |(_, term): &(&Version, Term)| *term != Term::NONE && *term < latest;
             let deposed = values
                 .into_iter()

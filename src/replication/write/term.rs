@@ -173,7 +173,7 @@ impl HeldTerms {
     fn take_authority(&self, partition: Partition, term: Term) {
         check!(
             term <= self.core.replica.terms().latest(partition),
-            "this node takes authority under term {term}, which it has not stored"
+            "this node became coordinator under term {term}, which it has not stored"
         );
         self.with(partition, |place| {
             let granted_term = place
@@ -541,7 +541,7 @@ impl HeldTerms {
             claims
                 .iter()
                 .all(|(_, term)| term.node == self.core.view.load().me),
-            "this node claims the term of another"
+            "this node claimed another node's term"
         );
         let Ok((latest, ticket)) = self.core.replica.terms().grant(&claims) else {
             return false;
@@ -658,7 +658,7 @@ impl HeldTerms {
                 // This node's own grant is counted separately.
                 check!(
                     peer != self.core.view.load().me,
-                    "this node counts among the other granters of term {term}"
+                    "this node was counted among the other nodes that granted term {term}"
                 );
                 claimed.granted.entry(*partition).or_default().push(peer);
             } else if known > term {

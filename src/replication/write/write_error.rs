@@ -11,7 +11,7 @@ use crate::replication::quorum::ZoneCount;
 pub enum WriteError {
     #[error("too few owners of one of its keys are reachable")]
     NoMajority,
-    #[error("too few replicas have confirmed it")]
+    #[error("too few replicas have confirmed the write")]
     Unconfirmed,
     #[error("no owner of this key is reachable, and only owners count")]
     NoOwner,
@@ -19,18 +19,18 @@ pub enum WriteError {
     FewReachable { have: usize, need: usize },
     #[error("replicas in {0} reachable")]
     FewZones(ZoneCount),
-    #[error("too few of the nodes are reachable that are to own this key")]
+    #[error("too few of this key's future owners are reachable")]
     FewPendingOwners,
 
     #[error("another node coordinates this key as well")]
     Rival,
-    #[error("{have} of {need} other replicas granted to coordinate")]
+    #[error("{have} of {need} other replicas accepted this node as coordinator")]
     FewGrants { have: usize, need: usize },
-    #[error("too few of the nodes that are to own this key granted to coordinate")]
+    #[error("too few of this key's future owners accepted this node as coordinator")]
     FewPendingGrants,
     #[error("{have} of {need} other replicas answered")]
     FewAnswers { have: usize, need: usize },
-    #[error("too few of the other replicas tell who wrote what is there")]
+    #[error("too few other replicas reported which coordinator wrote the current value")]
     WritersUnknown,
     #[error("the other replicas took too long")]
     SlowTakeover,
@@ -43,9 +43,9 @@ pub enum WriteError {
         need: usize,
         zones: ZoneCount,
     },
-    #[error("it was replaced before it was acknowledged")]
+    #[error("the write was overwritten before it was acknowledged")]
     Replaced,
-    #[error("nothing was left of it to withdraw")]
+    #[error("the unacknowledged write could not be rolled back: its version no longer exists")]
     NothingToWithdraw,
 
     #[error(transparent)]

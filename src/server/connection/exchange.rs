@@ -98,7 +98,7 @@ impl Connection {
         if self.requests.pending_bytes() as u64 > limit {
             let Session { id, addr, .. } = &self.session;
             tracing::info!(
-                "Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit."
+                "Client id={id} addr={addr} closed: its requests exceed client-query-buffer-limit."
             );
             return Err(End::Gone);
         }

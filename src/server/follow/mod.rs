@@ -39,11 +39,11 @@ const TICK: Duration = Duration::from_secs(1);
 /// Why a follower was disconnected.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
-    #[error("it has closed the connection")]
+    #[error("the follower has closed the connection")]
     Closed,
-    #[error("it has read nothing for {} seconds", FOLLOWER_TIMEOUT.as_secs())]
+    #[error("the follower has read nothing for {} seconds", FOLLOWER_TIMEOUT.as_secs())]
     Stalled,
-    #[error("its user has lost the right to follow")]
+    #[error("the follower's user has lost the permission to replicate")]
     Denied,
     #[error(transparent)]
     Io(#[from] io::Error),

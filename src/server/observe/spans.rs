@@ -112,9 +112,7 @@ impl Spans {
             if let Err(error) = &sent
                 && well
             {
-                tracing::info!(
-                    "The collector of traces at {collector} does not take them: {error}"
-                );
+                tracing::info!("Could not send traces to the collector at {collector}: {error}");
             }
             well = sent.is_ok();
         }
@@ -135,10 +133,12 @@ async fn post(collector: &str, body: &str) -> io::Result<()> {
     let mut response = httparse::Response::new(&mut []);
     response
         .parse(status_line.unwrap_or_default())
-        .map_err(|_| io::Error::other("its answer is not HTTP"))?;
+        .map_err(|_| io::Error::other("the collector's response is not HTTP"))?;
     match response.code {
         Some(200..300) => Ok(()),
-        Some(code) => Err(io::Error::other(format!("it answers with status {code}"))),
+        Some(code) => Err(io::Error::other(format!(
+            "the collector returned status {code}"
+        ))),
         None => Err(ErrorKind::UnexpectedEof.into()),
     }
 }
@@ -237,7 +237,7 @@ mod tests {
         };
         let steps = vec![
             step(5, "a", "sends it on to b"),
-            step(20, "b", "has evaluated it"),
+            step(20, "b", "has evaluated the command"),
             step(90, "b", "c has it"),
         ];
         let (ended, took) = (Duration::from_secs(1), Duration::from_micros(120));
@@ -277,7 +277,7 @@ mod tests {
         );
         assert_eq!(
             there["events"][0],
-            json!({"timeUnixNano": "999900000", "name": "has evaluated it"})
+            json!({"timeUnixNano": "999900000", "name": "has evaluated the command"})
         );
         assert_eq!(here["traceId"].as_str().map(str::len), Some(32));
     }

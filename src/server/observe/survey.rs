@@ -242,7 +242,7 @@ impl Server {
                 let own = said
                     .remove(&text(field(member, "id")))
                     .map(|own| own.map_err(|why| why.to_string()))
-                    .unwrap_or_else(|| Err("it has just come".into()));
+                    .unwrap_or_else(|| Err("the node has only just joined".into()));
                 let own = own.map_err(NoReport::Silent).map(|own| match items(&own) {
                     [info, settings, members] => Own::of(info, settings, members),
                     _ => Own::default(),

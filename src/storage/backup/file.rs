@@ -225,11 +225,11 @@ impl BackupReader {
             return if sum == self.place.frames {
                 Ok(None)
             } else {
-                Err(damage("frames are missing"))
+                Err(damage("the backup file is missing frames"))
             };
         }
         if len > MAX_FRAME_BYTES {
-            return Err(damage("a frame is longer than any"));
+            return Err(damage("a frame exceeds the maximum length"));
         }
         let mut frame = Vec::new();
         // Grow the buffer while reading, so that a corrupt length cannot cause a large allocation.
@@ -243,7 +243,7 @@ impl BackupReader {
             return Err(damage("it is truncated"));
         }
         if xxh3_64(&frame) != sum {
-            return Err(damage("a frame does not fit its checksum"));
+            return Err(damage("a frame does not match its checksum"));
         }
         let frame = self
             .format
@@ -264,7 +264,7 @@ fn read_magic(file: &mut impl Read) -> io::Result<(BackupFormat, FramePosition)>
     let format = [BackupFormat::Plain, BackupFormat::Compressed]
         .into_iter()
         .find(|format| *format.magic() == magic)
-        .ok_or_else(|| damage("it is no backup, or one of a later program"))?;
+        .ok_or_else(|| damage("the file is not a backup, or was written by a newer version"))?;
     let first = FramePosition {
         at: MAGIC_BYTES as u64,
         frames: 0,

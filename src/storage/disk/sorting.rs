@@ -61,7 +61,7 @@ impl Shared {
         let mut rows = Vec::new();
         for frame in frames {
             if let Err(error) = segment::read_rows(&frame, |space, row| rows.push((space, row))) {
-                self.fail(format!("the journal's rows: {error}"));
+                self.fail(format!("cannot read the journal's rows: {error}"));
             }
         }
         layers.active.put_all(rows);

@@ -57,7 +57,7 @@ pub(super) fn check_runs(tree: &Keyspace) -> Result<(), Error> {
     if tree.tree.l0_run_count() < MOST_RUNS {
         return Ok(());
     }
-    let why = "too many tables wait to be merged; make room on the disk";
+    let why = "too many tables wait to be merged; free some disk space";
     Err(Error::Io(io::Error::other(why)))
 }
 
@@ -133,7 +133,7 @@ fn read_list(tree: &Path, current: &[u8]) -> Result<Vec<ListedTable>, BadFile> {
     let runs = section.and_then(|section| all_runs(list.get(section)?));
     let (_, runs) = runs.ok_or_else(|| {
         let what = format!(
-            "it does not match its checksum in {}",
+            "the file does not match its checksum in {}",
             tree.join(CURRENT).display()
         );
         BadFile::at(&path)(io::Error::new(io::ErrorKind::InvalidData, what))
@@ -184,7 +184,7 @@ fn mend(tree: &Path) -> io::Result<()> {
     replace_file(tree, "list.new", &format!("v{next}"), &list)?;
     replace_file(tree, "list.new", CURRENT, &naming(next, &list))?;
     tracing::warn!(
-        "{}: mended the list of {count} runs of tables",
+        "{}: repaired the list of {count} runs of tables",
         tree.display()
     );
     Ok(())

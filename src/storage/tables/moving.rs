@@ -150,7 +150,7 @@ impl Tables {
         let damaged = || {
             Error::Io(std::io::Error::new(
                 std::io::ErrorKind::InvalidData,
-                "it cannot be read where rows lie",
+                "cannot read the record of which tables hold the rows",
             ))
         };
         if let Some(raw) = self.tree(Space::Node, 0).get(RESERVED_KEY)? {

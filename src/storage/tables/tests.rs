@@ -385,7 +385,7 @@ fn missing_manifest_fails_the_open_without_deleting_tables() {
         fs::rename(&current, tmp.path().join("aside")).unwrap();
         let dir = DataDir::open(tmp.path()).unwrap();
         let error = Tables::open(&dir, &DiskOptions::default()).err().unwrap();
-        assert!(error.to_string().ends_with("current is gone"), "{error}");
+        assert!(error.to_string().ends_with("current is missing"), "{error}");
         drop(dir);
         fs::rename(tmp.path().join("aside"), current).unwrap();
         assert_eq!(all(&open(tmp.path()).1).len(), 1);

@@ -63,7 +63,7 @@ fn an_export_is_complete_with_one_node_down_and_fails_with_two_down() {
     };
     for _ in 0..2 {
         let said = summary(&export(port, &file, words));
-        assert!(said.contains("as plain reads answer them: 1\n"), "{said}");
+        assert!(said.contains("that a normal read returns: 1\n"), "{said}");
         let redis = Redis::load(&file);
         assert_same(port, redis.port);
         assert_eq!(redis.wire().say("FCALL one 0"), Value::Int(1));
@@ -299,7 +299,10 @@ fn export_supports_tls_and_acl_users_and_reports_errors_in_one_line() {
         &export(node.port, Path::new("/dev/full"), &[]),
         "No space left",
     );
-    assert_refused(&export(node_that_sends(b"REDIS"), &file, &[]), "broke off");
+    assert_refused(
+        &export(node_that_sends(b"REDIS"), &file, &[]),
+        "was interrupted",
+    );
     assert_refused(
         &export(node_that_sends(b"REDIS0009\xffchecksum"), &file, &[]),
         "checksum is wrong",

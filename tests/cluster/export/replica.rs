@@ -138,7 +138,7 @@ fn a_redis_replica_syncs_over_tls_until_its_user_loses_psync_permission() {
     let redis = Redis::start(&words);
     catch_up(&node, &redis);
     ok(&mut node.wire(), &["ACL SETUSER out -psync"]);
-    node.wait_until_it_says("lost the right to follow");
+    node.wait_until_it_says("lost the permission to replicate");
     eventually("it is gone", || {
         node.wire().say("ROLE").items()[2].items().is_empty()
     });

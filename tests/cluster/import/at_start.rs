@@ -202,7 +202,7 @@ fn a_corrupt_redis_file_stops_startup_and_leaves_no_partial_data() {
     for (flags, files, cause, cure) in [
         ("", dump(flipped), "wrong checksum", "good copy"),
         ("", dump(truncated(rdb())), "truncated", "good copy"),
-        ("", dump(Vec::new()), "it is empty", "move it away"),
+        ("", dump(Vec::new()), "the file is empty", "move it away"),
         (
             AOF,
             vec![(MANIFEST, Vec::new())],

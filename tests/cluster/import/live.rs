@@ -275,7 +275,7 @@ fn key_filters_and_database_mappings_apply_to_live_changes() {
     source
         .wire()
         .call(&[b"RESTORE", &b"app:back"[..], b"0", &dump]);
-    assert!(importer.switch().contains("database 3 has no place"));
+    assert!(importer.switch().contains("database 3 does not exist"));
     assert_eq!(ours.say("DBSIZE").int(), 3);
     for (db, key, value) in [
         (3, "in", "4"),
@@ -385,7 +385,7 @@ fn the_importer_authenticates_over_tls_and_copies_one_database() {
         )
     };
     start("mover:hush%40@", "").fails("certificate");
-    start("", &files).fails("wants a password");
+    start("", &files).fails("requires a password");
     assert!(
         !start("mover:hush@", &files)
             .fails("password is wrong")

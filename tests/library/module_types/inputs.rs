@@ -138,7 +138,7 @@ fn invalid_or_oversized_input_is_rejected_and_changes_nothing() {
         ),
         (
             format!("JSON.SET k $.{} 1", "n".repeat(70_000)),
-            "too long together",
+            "its field or member is too long",
         ),
         (
             format!(

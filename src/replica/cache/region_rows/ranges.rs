@@ -153,8 +153,8 @@ impl RegionRows<'_> {
 
     fn head_of_range(&self, scan: &Scan) -> Result<Arc<Cell>, Fault> {
         self.state.check_fence(&scan.from)?;
-        let kin =
-            RowKey::kin(&scan.from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
+        let kin = RowKey::kin(&scan.from)
+            .ok_or_else(|| Fault::Store("a row range belongs to no key".into()))?;
         self.cache.head(self.store, kin)
     }
 

@@ -79,18 +79,18 @@ const CHECKS: [(Check, &str); 17] = [
     (health, "all nodes have caught up and take writes"),
     (copies, "there are enough nodes and zones for all copies"),
     (clocks, "the clocks agree"),
-    (disks, "there is room on all disks"),
+    (disks, "all disks have enough free space"),
     (damage, "no stored data is known to be damaged"),
     (backups, "no backup has failed or is overdue"),
-    (strain, "no node shows signs of strain"),
-    (limits, "enough files may be open for all clients"),
-    (settings, "settings that have to be alike are"),
+    (strain, "no node shows signs of overload"),
+    (limits, "the open file limit is high enough for all clients"),
+    (settings, "settings that must match are equal on all nodes"),
     (certificates, "no certificate expires within a month"),
     (scripts, "no busy script spans coordinators"),
     (versions, "all nodes run the same version"),
     (
         repairs,
-        "copies are compared in time, and nothing waits for long",
+        "replicas are compared on schedule, and no hints are overdue",
     ),
 ];
 
@@ -139,7 +139,8 @@ fn doubtful(what: String, advice: &str) -> Finding {
 }
 
 fn certificates(survey: &Survey) -> Vec<Finding> {
-    let advice = "write a new one to the same files: redynamo help RedynamoCertificateExpiring";
+    let advice =
+        "write a new certificate to the same files: redynamo help RedynamoCertificateExpiring";
     let finding = |(node, own): (&SurveyedNode, &Own)| match own
         .text("certificate_seconds_left")
         .parse::<i64>()
@@ -165,16 +166,16 @@ fn answers(survey: &Survey) -> Vec<Finding> {
         Some(match node.own.as_ref().err()? {
             NoReport::Starting(why) => bad(
                 format!("{name} is starting: {why}"),
-                "it goes on by itself, unless this names a mistake",
+                "no action is needed unless the message reports an error",
             ),
             NoReport::Denied(why) => bad(
                 format!("{name} refuses to report: {why}"),
-                "it runs: give it the same users and passwords as the others",
+                "the node is running: give it the same users and passwords as the others",
             ),
             NoReport::Silent(why) => {
                 let advice = if node.opinion == "live" {
                     format!(
-                        "other nodes heard it a moment ago: check the way from here to {}; redynamo help RedynamoNodeSilent",
+                        "other nodes reached it a moment ago: check the network path from here to {}; redynamo help RedynamoNodeSilent",
                         node.address
                     )
                 } else {
@@ -192,7 +193,7 @@ fn answers(survey: &Survey) -> Vec<Finding> {
 fn quorums(survey: &Survey) -> Vec<Finding> {
     if survey.availability().is_none() {
         return vec![doubtful(
-            "nodes of 0.2.0 do not say whether keys have their quorums".to_owned(),
+            "nodes of 0.2.0 do not report whether keys have their quorums".to_owned(),
             "upgrade them",
         )];
     }
@@ -247,29 +248,29 @@ fn strain(survey: &Survey) -> Vec<Finding> {
     const SYMPTOMS: [Symptom; 5] = [
         (
             |own| own.number("foreground_p99_us") > 300_000.0,
-            "takes over 300 ms for one command in 100",
+            "has a p99 command latency above 300 ms",
             "redynamo help RedynamoSlow",
         ),
         (
             |own| own.number("storage_flushes_pending") > 1.0,
-            "takes writes faster than its disk does",
+            "receives writes faster than its disk can store them",
             "redynamo help RedynamoCompactionBacklog",
         ),
         (
             |own| own.number("open_files") > 0.8 * own.number("open_files_limit"),
-            "has nearly as many files open as it may",
+            "is close to its open file limit",
             "redynamo help RedynamoFileDescriptors",
         ),
         (
             |own| {
                 own.number("keys_with_siblings") as u64 > (super::status::keys(own) / 100).max(100)
             },
-            "has many keys with several values",
+            "has many keys with conflicting values (siblings)",
             "redynamo help RedynamoTooManySiblings",
         ),
         (
             |own| own.number("sync_missed_rows") > 0.0,
-            "has had to repeat a comparison that missed rows",
+            "has had to repeat a replica comparison that missed rows",
             "redynamo help RedynamoSyncMissedRows",
         ),
     ];
@@ -288,7 +289,7 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
             .filter(|peer| !peer.live && answering.contains(peer.name.as_str()));
         missed.map(|peer| {
             format!(
-                "{} does not reach {}, which answers here",
+                "{} does not reach {}, which is reachable from here",
                 node.name, peer.name
             )
         })
@@ -300,12 +301,13 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
 
 fn layouts(survey: &Survey) -> Vec<Finding> {
     let hashes = by_value(survey, |_, own| own.text("layout_hash").to_owned());
-    let advice = "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
+    let advice = "this resolves once all nodes have the latest layout: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
     let is_changing = survey.answered().any(|(_, own)| own.is("layout_changing"));
     different(&hashes)
         .map(|who| format!("layouts differ: {who}"))
         .or_else(|| {
-            is_changing.then(|| "the layout is changing, which needs every member".to_owned())
+            is_changing
+                .then(|| "the layout is changing, which needs every member to be up".to_owned())
         })
         .map(|what| doubtful(what, advice))
         .into_iter()
@@ -322,18 +324,18 @@ fn health(survey: &Survey) -> Vec<Finding> {
 fn of_health(name: &str, own: &Own) -> Option<Finding> {
     let refused = own.text("writes_refused");
     if !refused.is_empty() {
-        let advice =
-            "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
+        let advice = "free space or repair the disk: the node resumes automatically; redynamo help RedynamoStoreFailed";
         Some(bad(format!("{name} takes no writes: {refused}"), advice))
     } else if own.is("amnesiac") {
-        let advice = "it gets it back from the other owners; keep those running until then";
+        let advice =
+            "the node recovers the data from the other owners; keep them running until then";
         Some(bad(
-            format!("{name} may have lost what it acknowledged, and does not count in quorums"),
+            format!("{name} may have lost acknowledged writes, and does not count in quorums"),
             advice,
         ))
     } else if !own.has_caught_up() && own.text("damage").is_empty() {
         Some(doubtful(
-            format!("{name} catches up with the others and coordinates nothing yet"),
+            format!("{name} is catching up with the other nodes and coordinates no partitions yet"),
             "wait",
         ))
     } else {
@@ -352,7 +354,7 @@ fn scripts(survey: &Survey) -> Vec<Finding> {
                 "{} has run the script {script} across coordinators {runs} times",
                 node.name
             ),
-            advice: "it would be faster if all its keys had the same {hashtag}".to_owned(),
+            advice: "the script would be faster if all its keys had the same {hashtag}".to_owned(),
         })
     };
     survey.answered().filter_map(finding).collect()
@@ -366,7 +368,9 @@ fn damage(survey: &Survey) -> Vec<Finding> {
             first => format!("{} has damaged data: {first}", node.name),
         };
         let advice = match own.text("damage_kept") {
-            "" => format!("it is replaced if another owner has an intact copy; {DAMAGE_HELP}"),
+            "" => {
+                format!("the data is replaced if another owner has an intact copy; {DAMAGE_HELP}")
+            }
             kept => format!("its store is not replaced: {kept}; {DAMAGE_HELP}"),
         };
         Some(bad(what, &advice))
@@ -389,16 +393,16 @@ fn copies(survey: &Survey) -> Vec<Finding> {
     if owners < wanted {
         let what = match owners {
             1 => "there is only one copy of each key".to_owned(),
-            _ => format!("{wanted} copies are wanted, and there are {owners} nodes"),
+            _ => format!("{wanted} copies are configured, and there are {owners} nodes"),
         };
         found.push(doubtful(what, "start more nodes with --join"));
     }
     if zones.len() > 1 && zones.len() < wanted {
         let what = format!(
-            "{wanted} copies lie in {} zones: some are lost together",
+            "{wanted} copies are in only {} zones: one zone failure can lose several copies",
             zones.len()
         );
-        found.push(doubtful(what, "have as many zones as copies"));
+        found.push(doubtful(what, "use as many zones as copies"));
     }
     found
 }
@@ -416,7 +420,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
         });
         off.map(|(peer, ms)| {
             format!(
-                "the clock of {} is off by {:+.1} s for {}",
+                "the clock of {} is off by {:+.1} s relative to {}",
                 peer.name,
                 ms as f64 / 1e3,
                 node.name
@@ -439,7 +443,7 @@ fn disks(survey: &Survey) -> Vec<Finding> {
             )
         })
     });
-    let advice = "make room; with less than 'disk-free-min' the node takes in deletions only: redynamo help RedynamoDiskNearlyFull";
+    let advice = "free disk space; with less than 'disk-free-min' the node accepts deletions only: redynamo help RedynamoDiskNearlyFull";
     full.map(|what| bad(what, advice)).collect()
 }
 
@@ -447,7 +451,7 @@ fn limits(survey: &Survey) -> Vec<Finding> {
     let few = survey.answered().filter_map(|(node, own)| {
         let (files, clients) = (own.number("open_files_limit"), own.number("maxclients"));
         let what = format!(
-            "{} may open {files} files, and takes up to {clients} clients",
+            "{} may open {files} files, but allows up to {clients} clients",
             node.name
         );
         (files < clients + OWN_FILES).then_some(what)
@@ -460,7 +464,7 @@ fn settings(survey: &Survey) -> Vec<Finding> {
     const HIDDEN: Symptom = (
         |own| own.settings.is_empty(),
         "does not show its settings",
-        "to compare them, this user needs the right +config|get",
+        "to compare settings, this user needs the permission +config|get",
     );
     let hidden = warnings(survey, &[HIDDEN]);
     if !hidden.is_empty() {
@@ -473,13 +477,13 @@ fn settings(survey: &Survey) -> Vec<Finding> {
         Some(format!("'{name}' differs: {}", different(&values)?))
     });
     differing
-        .map(|what| doubtful(what, "set it alike on all nodes"))
+        .map(|what| doubtful(what, "use the same value on all nodes"))
         .collect()
 }
 
 fn versions(survey: &Survey) -> Vec<Finding> {
     let versions = by_value(survey, |_, own| own.build());
-    let advice = "fine while you upgrade, one node at a time; not for long";
+    let advice = "this is expected during a rolling upgrade; finish the upgrade soon";
     different(&versions)
         .map(|who| doubtful(format!("versions differ: {who}"), advice))
         .into_iter()
@@ -504,7 +508,7 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
         .filter(|(_, own)| all_answer && own.number("hints_oldest_seconds") > 60.0);
     let hints = hints.map(|(node, own)| {
         let what = format!(
-            "{} keeps {} changes for owners that are there",
+            "{} holds {} undelivered hints for owners that are up",
             node.name,
             own.text("hints")
         );
@@ -617,15 +621,15 @@ pub(crate) mod tests {
             ),
             (
                 |all| says(all, "foreground_p99_us", "400000"),
-                "node-2 takes over 300 ms for one command in 100",
+                "node-2 has a p99 command latency above 300 ms",
             ),
             (
                 |all| says(all, "storage_flushes_pending", "2"),
-                "node-2 takes writes faster than its disk does",
+                "node-2 receives writes faster than its disk can store them",
             ),
             (
                 |all| says(all, "sync_missed_rows", "1"),
-                "node-2 has had to repeat a comparison that missed rows",
+                "node-2 has had to repeat a replica comparison that missed rows",
             ),
             (
                 |all| all.nodes[1].own = Err(NoReport::Silent("it refuses".into())),
@@ -633,7 +637,7 @@ pub(crate) mod tests {
             ),
             (
                 |all| own(all).peers[0].live = false,
-                "node-2 does not reach node-1, which answers here",
+                "node-2 does not reach node-1, which is reachable from here",
             ),
             (
                 |all| says(all, "layout_hash", "cd"),
@@ -645,23 +649,23 @@ pub(crate) mod tests {
             ),
             (
                 |all| says(all, "amnesiac", "1"),
-                "node-2 may have lost what it acknowledged, and does not count in quorums",
+                "node-2 may have lost acknowledged writes, and does not count in quorums",
             ),
             (
                 |all| says(all, "ready", "0"),
-                "node-2 catches up with the others and coordinates nothing yet",
+                "node-2 is catching up with the other nodes and coordinates no partitions yet",
             ),
             (
                 |all| all.nodes.truncate(2),
-                "3 copies are wanted, and there are 2 nodes",
+                "3 copies are configured, and there are 2 nodes",
             ),
             (
                 |all| all.nodes[0].zone = "b".into(),
-                "3 copies lie in 2 zones: some are lost together",
+                "3 copies are in only 2 zones: one zone failure can lose several copies",
             ),
             (
                 |all| own(all).peers[1].ahead_ms = Some(-5000),
-                "the clock of node-3 is off by -5.0 s for node-2",
+                "the clock of node-3 is off by -5.0 s relative to node-2",
             ),
             (
                 |all| says(all, "disk_free_bytes", "40"),
@@ -669,7 +673,7 @@ pub(crate) mod tests {
             ),
             (
                 |all| says(all, "open_files_limit", "1024"),
-                "node-2 may open 1024 files, and takes up to 10000 clients",
+                "node-2 may open 1024 files, but allows up to 10000 clients",
             ),
             (
                 |all| drop(own(all).settings.insert("write-quorum".into(), "1".into())),

@@ -159,7 +159,7 @@ pub fn text(survey: &Survey) -> String {
         .filter(|finding| finding.grade != Grade::Good)
         .collect();
     if wrong.is_empty() {
-        out.push_str("Everything is well.\n");
+        out.push_str("No problems found.\n");
     }
     for finding in &wrong {
         // Writing to a string cannot fail.
@@ -260,7 +260,7 @@ mod tests {
             shown.contains("\nlayout 1, 256 partitions, 3 copies of each, 5 keys"),
             "{shown}"
         );
-        assert!(shown.ends_with("\nEverything is well.\n"), "{shown}");
+        assert!(shown.ends_with("\nNo problems found.\n"), "{shown}");
         survey.nodes[0]
             .own
             .as_mut()

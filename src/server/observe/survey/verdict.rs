@@ -40,7 +40,9 @@ impl Survey {
     pub fn verdict(&self) -> String {
         let begin = self.attendance();
         let Some((available, worse)) = self.availability() else {
-            return format!("{begin}, too old to say whether keys can be read and written");
+            return format!(
+                "{begin}, but their version is too old to report whether keys can be read and written"
+            );
         };
         let except = match worse {
             0 => String::new(),
