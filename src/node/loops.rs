@@ -241,6 +241,20 @@ impl Chores {
         }
     }
 
+    /// Loads the regions that started from a checkpoint into memory, and then ends.
+    pub(super) async fn warm_up_loop(self: Arc<Self>) {
+        while !self.core.is_stopping() && self.core.replica().row_cache().is_cold() {
+            let replica = self.core.replica().clone();
+            match blocking(&*self.core.env, move || replica.checkpoints().warm_up()).await {
+                Some(Ok(_)) => {}
+                Some(Err(fault)) => {
+                    return tracing::warn!("Stopped loading keys into the cache: {fault}");
+                }
+                None => return,
+            }
+        }
+    }
+
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         // Stop when the store fails: it will be reopened, or the process will exit.
@@ -252,8 +266,8 @@ impl Chores {
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
             let done = blocking(&*self.core.env, move || {
                 replica.tend()?;
-                if tidy {
-                    let _ = replica.checkpoint();
+                if tidy || replica.checkpoints().is_due() {
+                    let _ = replica.checkpoints().write();
                     replica.store().tend()?;
                 }
                 Ok::<(), crate::storage::StoreError>(())

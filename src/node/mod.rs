@@ -231,6 +231,7 @@ impl Node {
         self.spawn(self.chores.clone().purge_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().reclaim_loop());
+        self.spawn(self.chores.clone().warm_up_loop());
         self.spawn(self.chores.clone().progress_loop());
         self.spawn(self.chores.clone().queues_loop());
         self.spawn(self.chores.clone().siblings_loop());

@@ -20,16 +20,20 @@ pub(super) use self::several::RegionDraft;
 use self::storing::{put, stored_form};
 use super::cache::ranks::Moved;
 use super::cache::row_cache::NewHead;
+use super::checkpoint::region_notes::{note_derived, note_dots};
+use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
 use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
 use super::pages::{PageChanges, may_be_paged};
 use super::region::{RegionState, difference, leaf_of};
+use super::stamps::Stamps;
 use super::{Applied, Replica};
 use crate::base::id::Region;
 use crate::base::invariant::{self, check, enforce};
 use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::scratch::carve;
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
 use crate::model::draft::Changed;
@@ -71,6 +75,9 @@ struct ReadyRows {
     others: Vec<Change>,
     moved: Moved,
     growth: DataSize,
+    /// The note of the gained dots, followed at `derived_at` by that of the derived state.
+    notes: Bytes,
+    derived_at: usize,
 }
 
 impl ReadyRows {
@@ -104,6 +111,7 @@ pub(super) struct ApplyPath<'a> {
     identity: &'a Identity,
     intake: &'a IntakeGate,
     hints: &'a Hints,
+    stamps: &'a Stamps,
     taps: &'a Taps,
     observer: &'a ObserverSlot,
     arrivals: &'a Arrivals,
@@ -125,6 +133,7 @@ impl Replica {
             identity: &self.identity,
             intake: &self.intake,
             hints: &self.hints,
+            stamps: &self.stamps,
             taps: &self.taps,
             observer: &self.observer,
             arrivals: &self.arrivals,
@@ -428,6 +437,10 @@ impl ApplyPath<'_> {
         self.observer.note_region(region);
         self.taps
             .note_clear(region, || self.reader.stored_rows(region));
+        if state.checkpoint != CheckpointState::Absent {
+            self.intake.submit([checkpoint::removal(region)], &[])?;
+            state.checkpoint = CheckpointState::Absent;
+        }
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
@@ -504,7 +517,7 @@ impl ApplyPath<'_> {
     ) -> Result<Ticket, Fault> {
         let mut pages = PageChanges::default();
         let mut ready = self.make_ready(state, region, row_update, &gained, &mut pages)?;
-        let ticket = self.submit((state, region), ready.changes(), pages, &gained, hint)?;
+        let ticket = self.submit((state, region), &mut ready, pages, &gained, hint)?;
         self.take_submitted(state, ready, gained, ticket);
         Ok(ticket)
     }
@@ -538,7 +551,7 @@ impl ApplyPath<'_> {
         } else {
             self.with_summaries(state, row_update, &mut growth)?
         };
-        let (mut marks, mut others) = (SmallVec::new(), Vec::with_capacity(cells.len()));
+        let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             let shown = state.clear.is_none().then_some(&*head.before);
             self.page(state, pages, (&head.row, shown), &mut head.after)?;
@@ -569,12 +582,31 @@ impl ApplyPath<'_> {
                 state.note_ended(row, after);
             }
         }
+        let mut derived_at = 0;
+        let notes = carve(gained.len() * 16 + heads.len() * 48, |out| {
+            note_dots(region, gained, out);
+            derived_at = out.len();
+            if let Some(mut entries) = note_derived(state, region, out) {
+                for (head, (_, hash, _)) in heads.iter().zip(&marks) {
+                    entries.head(
+                        leaf_of(self.partitions, head.token),
+                        *hash,
+                        &head.before,
+                        &head.after,
+                    );
+                }
+                entries.size(&growth);
+                entries.finish(self.stamps.latest());
+            }
+        });
         Ok(ReadyRows {
             heads,
             marks,
             others,
             moved,
             growth,
+            notes,
+            derived_at,
         })
     }
 
@@ -593,6 +625,7 @@ impl ApplyPath<'_> {
             others,
             moved,
             growth,
+            ..
         } = ready;
         state.size.add(&growth);
         state.last = ticket;

@@ -24,6 +24,31 @@ pub struct DataSize {
 }
 
 impl DataSize {
+    /// Returns the fields in the order in which a checkpoint stores them.
+    pub fn sums(&self) -> [i64; 4] {
+        [
+            self.head_bytes,
+            self.visible_elements,
+            self.stored_elements,
+            self.element_bytes,
+        ]
+    }
+
+    pub fn of_sums(
+        [head_bytes, visible_elements, stored_elements, element_bytes]: [i64; 4],
+    ) -> DataSize {
+        DataSize {
+            head_bytes,
+            visible_elements,
+            stored_elements,
+            element_bytes,
+        }
+    }
+
+    pub fn stored_elements(&self) -> u64 {
+        self.stored_elements.try_into().unwrap_or(0)
+    }
+
     /// Accounts for a change in a head row's visible versions.
     #[inline]
     pub fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {

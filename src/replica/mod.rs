@@ -20,7 +20,7 @@ mod apply;
 mod arrivals;
 mod audit;
 mod cache;
-mod clock_notes;
+mod checkpoint;
 mod data_size;
 mod doubt;
 mod hints;
@@ -133,6 +133,7 @@ pub struct Replica {
     missed: MissedRows,
     arrivals: Arrivals,
     overgrown: Overgrown,
+    checkpoint_progress: checkpoint::CheckpointProgress,
     new_siblings: NewSiblings,
 }
 

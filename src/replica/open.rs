@@ -1,5 +1,4 @@
-//! Opens a replica: loads the identity, then the clocks (checkpoints and later log entries), then scans all rows to rebuild
-//! Merkle trees and counts. The scan takes about half a microsecond per row.
+//! Opens a replica: its identity, then clocks and [checkpoints](super::checkpoint), then a scan of the regions that have none.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -8,27 +7,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::Replica;
 use super::cache::row_cache::{RowCache, decode};
+use super::checkpoint::has_blob;
+use super::checkpoint::region_notes::ReplayedNotes;
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::intake::IntakeGate;
 use super::long_work::LongWork;
 use super::pages::{Pages, may_be_paged};
 use super::policy_switch::PolicySwitch;
-use super::region::RegionState;
+use super::region::{RegionState, leaf_of};
 use super::region_table::RegionTable;
 use super::stamps::Stamps;
 use super::terms::TermTable;
-use super::{Intake, Replica, clock_notes};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Stamp};
 use crate::model::{Fault, RowKey, RowSource, TextSizes};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
-
-/// The number of region records that a checkpoint commits per batch. It is small because clocks may be large.
-const RECORDS_AT_ONCE: usize = 16;
+use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, replay_notes};
 
 /// The startup scan checks the size of the expiry indexes after every this many rows.
 const ROWS_UNTIL_SPILL: u64 = 1 << 16;
@@ -134,23 +132,32 @@ impl Replica {
             observer: Default::default(),
             missed: Default::default(),
             overgrown: Default::default(),
+            checkpoint_progress: Default::default(),
             new_siblings: Default::default(),
             identity,
             intake,
             committer,
             store,
         };
-        replica.load_clocks()?;
+        let notes = replica.replay()?;
+        replica.load_clocks(notes.clocks)?;
         for part in replica.intents.all().iter().flat_map(|it| it.parts()) {
             replica.must_know(part.region)?;
             replica.evaluator().close_shares(part.region);
         }
-        replica.scan_rows()?;
+        let mut from = Bytes::new();
+        for [first, end] in replica.checkpoints().restore(notes.derived)? {
+            if from < first {
+                replica.scan_rows(&from, &first)?;
+            }
+            from = end;
+        }
+        replica.scan_rows(&from, &[])?;
         replica.pages.find_garbage()?;
         Ok(replica)
     }
 
-    fn load_clocks(&self) -> Result<(), ReplicaOpenError> {
+    fn load_clocks(&self, gained: BTreeMap<Region, Clock>) -> Result<(), ReplicaOpenError> {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
             let region = region_of_record(&key).ok_or_else(|| {
@@ -162,7 +169,7 @@ impl Replica {
             })?;
             states.insert(region, state);
         }
-        for (region, clock) in self.replay()? {
+        for (region, clock) in gained {
             let state = states.entry(region).or_default();
             state.noted = true;
             state.clock.join(&clock);
@@ -173,19 +180,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Replays the clock notes. Returns the dots that each region gained since it was last checkpointed or dropped.
-    fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
-        let mut noted = BTreeMap::<Region, Clock>::new();
+    fn replay(&self) -> Result<ReplayedNotes, ReplicaOpenError> {
+        let mut noted = ReplayedNotes::default();
         let mut damage = None;
         replay_notes(&*self.store, |batch, notes| {
-            let read = clock_notes::read_notes(notes, |region, dots| match dots {
-                [] => drop(noted.remove(&region)),
-                dots => noted
-                    .entry(region)
-                    .or_default()
-                    .join(&dots.iter().copied().collect()),
-            });
-            if let Err(error) = read {
+            if let Err(error) = noted.add(notes) {
                 damage = Some(ReplicaOpenError::Damaged(format!(
                     "cannot read the metadata of batch {batch}: {error}"
                 )));
@@ -217,13 +216,13 @@ impl Replica {
         }
     }
 
-    fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
+    fn scan_rows(&self, from: &[u8], to: &[u8]) -> Result<(), ReplicaOpenError> {
         let mut fault = None;
         let (mut latest, mut rows) = (Stamp::default(), 0u64);
         self.store.visit(
             Space::Data,
-            &[],
-            &[],
+            from,
+            to,
             &mut |row, raw| match self.scan_row(row, raw) {
                 Ok(stamp) => {
                     (latest, rows) = (latest.max(stamp), rows + 1);
@@ -264,6 +263,9 @@ impl Replica {
         let mut state = self.regions.lock(region);
         if cell.has_large() {
             state.has_pages = true;
+            state
+                .blob_leaves
+                .extend(has_blob(&cell).then(|| leaf_of(self.partitions, token)));
             self.pages.take_in(&cell);
         }
         if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {
@@ -281,33 +283,6 @@ impl Replica {
         let visible = self.reader().rows(&state).head(&row)?;
         self.apply_path().take_in(&mut state, &row, &visible);
         Ok(latest(&visible))
-    }
-
-    /// Stores the full clock of every changed region, and deletes the incremental clock notes. Commits in small batches, so that
-    /// other writes do not wait for the whole checkpoint. Call it about once a minute, and at shutdown.
-    pub fn checkpoint(&self) -> Result<Option<Ticket>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let before = self.committer.current_batch();
-        let mut written = 0;
-        for region in self.regions().collect::<Vec<_>>() {
-            if let Some(mut state) = self.regions.existing(region)
-                && state.noted
-            {
-                self.apply_path().write_record(&mut state, region)?;
-                written += 1;
-            }
-            if written == RECORDS_AT_ONCE {
-                self.committer.commit_pending();
-                written = 0;
-            }
-        }
-        let dropped = || self.committer.checkpoint([], before).map_err(Fault::from);
-        let (mut ticket, mut more) = dropped()?;
-        while more {
-            self.committer.commit_pending();
-            (ticket, more) = dropped()?;
-        }
-        Ok(Some(ticket))
     }
 
     /// Durably records a clean shutdown. The committer must have stopped cleanly, and no dot may be issued afterwards.

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cache::pending::PendingRows;
 use super::cache::ranks::Ranks;
+use super::checkpoint::CheckpointState;
 use super::data_size::DataSize;
 use super::identity::ActorIncarnation;
 use super::long_work::{Effort, Stop};
@@ -82,6 +83,9 @@ pub struct RegionState {
     pub syncs_in_flight: SyncsInFlight,
     /// Whether any row may have a paged value. Only then must a write check for pages to free.
     pub has_pages: bool,
+    /// The Merkle leaves whose rows may refer to blobs.
+    pub blob_leaves: BTreeSet<usize>,
+    pub checkpoint: CheckpointState,
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
@@ -124,6 +128,11 @@ pub struct Tally {
 }
 
 impl Tally {
+    /// Returns the counts in the order in which a checkpoint stores them.
+    pub fn counts(&self) -> [u64; 4] {
+        [self.keys, self.expiring, self.tombstones, self.siblings]
+    }
+
     /// Adds another region's counts.
     pub fn add(&mut self, other: &Tally) {
         self.keys += other.keys;
@@ -329,6 +338,8 @@ impl RegionState {
             has_unlisted: false,
             syncs_in_flight: self.syncs_in_flight.split_off(),
             has_pages: self.has_pages,
+            blob_leaves: BTreeSet::new(),
+            checkpoint: self.checkpoint,
             effort: Effort::default(),
             fence: None,
             audited: Audited::Never,
@@ -381,6 +392,8 @@ impl RegionState {
         self.ended.append(&mut part.ended);
         self.syncs_in_flight.rejoin(&mut part.syncs_in_flight);
         self.has_pages |= part.has_pages;
+        self.blob_leaves.append(&mut part.blob_leaves);
+        self.checkpoint = self.checkpoint.max(part.checkpoint);
     }
 
     pub fn tally(&self) -> Tally {
@@ -392,22 +405,36 @@ impl RegionState {
 
     /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
     pub fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
-        if is_plain(after) && (is_plain(before) || before.is_blank()) {
-            self.counts.keys += u64::from(before.is_blank());
-            return false;
+        let (changes @ [.., siblings], may_expire) = count_changes(before, after);
+        if changes != [0; 4] {
+            self.add_counts(changes);
         }
-        let (old, new) = (facts(before), facts(after));
-        self.counts.keys = moved(self.counts.keys, old.present, new.present);
-        self.counts.expiring = moved(self.counts.expiring, old.expiring, new.expiring);
-        self.counts.tombstones = moved(
-            self.counts.tombstones,
-            old.counter_tombstone,
-            new.counter_tombstone,
-        );
-        self.counts.siblings = moved(self.counts.siblings, old.siblings, new.siblings);
-        self.expiry_index
-            .moved(token, end_of(before), end_of(after));
-        new.siblings && !old.siblings
+        if may_expire {
+            self.expiry_index
+                .moved(token, end_of(before), end_of(after));
+        }
+        siblings > 0
+    }
+
+    /// Adds to the counts, in the order of [`Tally::counts`].
+    pub fn add_counts(&mut self, changes: [i64; 4]) {
+        let Tally {
+            keys,
+            expiring,
+            tombstones,
+            siblings,
+            ..
+        } = &mut self.counts;
+        for (count, change) in [keys, expiring, tombstones, siblings]
+            .into_iter()
+            .zip(changes)
+        {
+            check!(
+                count.checked_add_signed(change).is_some(),
+                "a key is removed from a region that has not counted it"
+            );
+            *count = count.saturating_add_signed(change);
+        }
     }
 
     /// Updates the Merkle tree for a changed head row. The key's elements are included through its key summary.
@@ -613,12 +640,19 @@ pub fn makes_siblings(before: &Cell, after: &Cell) -> bool {
     after.versions().len() > 1 && facts(after).siblings && !facts(before).siblings
 }
 
-fn moved(count: u64, old: bool, new: bool) -> u64 {
-    check!(
-        count > 0 || !old,
-        "a removed key was not counted in its region"
-    );
-    (count + u64::from(new)).saturating_sub(u64::from(old))
+/// Returns how a change of a head row changes [`Tally::counts`], and whether it may move a deadline.
+#[inline]
+pub fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
+    if is_plain(after) && (is_plain(before) || before.is_blank()) {
+        return ([before.is_blank().into(), 0, 0, 0], false);
+    }
+    let [old, new] = [before, after]
+        .map(facts)
+        .map(|it| [it.present, it.expiring, it.counter_tombstone, it.siblings]);
+    (
+        std::array::from_fn(|at| i64::from(new[at]) - i64::from(old[at])),
+        true,
+    )
 }
 
 #[cfg(test)]

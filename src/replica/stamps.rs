@@ -22,6 +22,10 @@ impl Stamps {
         self.hlc.tick(now)
     }
 
+    pub fn latest(&self) -> Stamp {
+        self.hlc.last()
+    }
+
     /// Continues after the latest stored stamp, however far ahead of the wall clock that is.
     pub fn resume_after(&self, latest: Stamp) {
         let _ = self.hlc.observe(latest, latest.ms(), 0);

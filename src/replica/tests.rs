@@ -59,7 +59,7 @@ fn new(actor: u64) -> (Arc<MemoryStore>, Replica) {
 
 /// Stops a replica cleanly and opens its store again.
 fn stop_and_start(store: &Arc<MemoryStore>, replica: &Replica, fresh: u64) -> Replica {
-    replica.checkpoint().unwrap();
+    replica.checkpoints().write().unwrap();
     replica.committer.commit_pending();
     replica.retire().unwrap();
     let next = open(store, fresh);
@@ -370,7 +370,7 @@ fn increment_recovered_after_a_crash_does_not_restore_a_deleted_hash_total() {
     };
     let (store, mine) = new(1);
     (0..9).for_each(|field| drop(run(&mine, |draft| count(draft, field, 5)).unwrap()));
-    mine.checkpoint().unwrap();
+    mine.checkpoints().write().unwrap();
     mine.committer.commit_pending();
     let lost = mine
         .update(
@@ -596,7 +596,7 @@ fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
 fn region_record_in_the_old_format_is_readable() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
-    replica.checkpoint().unwrap();
+    replica.checkpoints().write().unwrap();
     replica.committer.commit_pending();
     let (mut old, before) = (vec![1], clock(&replica));
     before.put(&mut old);

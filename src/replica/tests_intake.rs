@@ -43,7 +43,8 @@ fn writes_of_a_failed_commit_are_invisible_to_clients_and_peers() {
             && no_writes(replica.anti_entropy().answer(REGION, &row("old"), &[]))
     );
     assert!(
-        no_writes(replica.apply(&Delta::new(REGION), 0, false)) && no_writes(replica.checkpoint())
+        no_writes(replica.apply(&Delta::new(REGION), 0, false))
+            && no_writes(replica.checkpoints().write())
     );
     store.heal();
     assert!(

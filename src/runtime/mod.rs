@@ -363,7 +363,7 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
     node.stop();
-    if let Err(fault) = replica.checkpoint() {
+    if let Err(fault) = replica.checkpoints().write() {
         tracing::warn!("could not save the version clocks: {fault}");
     }
     replica.committer().stop();

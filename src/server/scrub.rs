@@ -147,6 +147,15 @@ impl Scrubs {
             // Skip the check of large values: they are located through the damaged tables, and are replaced with them.
             return Ok(());
         }
+        for region in node.replica().regions().collect::<Vec<_>>() {
+            let replica = node.replica().clone();
+            let verified = blocking(&*node.coordinator.env, move || {
+                replica.checkpoints().verify(region)
+            })
+            .await;
+            let bytes = verified.ok_or(Fault::Stopped)??;
+            node.coordinator.value_scrubber().note_scrubbed(bytes).await;
+        }
         node.coordinator
             .value_scrubber()
             .check_values(ValueScope::All)

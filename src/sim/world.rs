@@ -689,7 +689,7 @@ fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
 
 /// Shuts a replica down cleanly, as the runtime does. Disk errors are ignored.
 fn stop_in_order(replica: &Replica) {
-    let _ = replica.checkpoint();
+    let _ = replica.checkpoints().write();
     replica.committer().commit_pending();
     let _ = replica.retire();
 }

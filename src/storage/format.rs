@@ -37,7 +37,7 @@ use super::{Damage, Space, StoreError, aside};
 use crate::base::codec::Reader;
 
 /// The data format that this version writes. Increment it for any on-disk change that an older version would misread.
-pub const FORMAT_VERSION: u32 = 4;
+pub const FORMAT_VERSION: u32 = 5;
 
 /// The oldest format that this program migrates.
 const OLDEST_FORMAT: u32 = 2;

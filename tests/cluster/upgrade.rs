@@ -350,7 +350,7 @@ fn info_names_the_version_the_commit_and_the_data_format() {
     for line in [
         concat!("redynamo_version:", env!("CARGO_PKG_VERSION")),
         concat!("redynamo_commit:", env!("BUILT_FROM")),
-        "redynamo_data_format:4",
+        "redynamo_data_format:5",
     ] {
         assert!(info.lines().any(|it| it == line), "no {line} in {info}");
     }

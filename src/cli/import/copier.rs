@@ -55,7 +55,7 @@ impl<'a> Copier<'a> {
         progress: &'a Mutex<ImportProgress>,
     ) -> Result<Copier<'a>> {
         let state = State::open(dir)?;
-        let at = state.checkpoint()?;
+        let at = state.checkpoints().write()?;
         Ok(Copier {
             job,
             progress,

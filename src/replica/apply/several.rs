@@ -6,7 +6,7 @@ use super::storing::{COMMITTED_ROWS, STAGED};
 use crate::base::id::Region;
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
-use crate::replica::clock_notes::note;
+
 use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
@@ -47,13 +47,20 @@ impl ApplyPath<'_> {
         let ticket = if is_large && regions.iter().all(|(state, ..)| state.reserved().is_none()) {
             let records = regions.iter_mut();
             self.commit_large(
-                records.map(|(state, region, gained, ..)| (&mut **state, *region, &*gained)),
+                records.map(|(state, region, gained, ready, _)| {
+                    (
+                        &mut **state,
+                        *region,
+                        &*gained,
+                        &ready.notes[ready.derived_at..],
+                    )
+                }),
                 changes,
             )?
         } else {
             let mut notes = Vec::new();
-            for (_, region, gained, ..) in &regions {
-                notes.extend_from_slice(&note(*region, gained));
+            for (.., ready, _) in &regions {
+                notes.extend_from_slice(&ready.notes);
             }
             self.intake.submit(changes, &notes)?
         };

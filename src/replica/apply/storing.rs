@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ApplyPath, Gained};
-use crate::base::id::Region;
+use super::{ApplyPath, Gained, ReadyRows, Token};
+use crate::base::id::{Db, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::NewHead;
-use crate::replica::clock_notes::note;
+use crate::replica::checkpoint::has_blob;
+use crate::replica::checkpoint::region_notes::{note_derived, note_dots};
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::{RegionState, record_key};
+use crate::replica::region::{RegionState, leaf_of, record_key};
 use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
@@ -52,8 +53,38 @@ impl ApplyPath<'_> {
         }
         let bytes: usize = cell.texts().map(|text| text.weight()).sum();
         state.effort.spend(bytes / ROW_BYTES, self.long_work)?;
+        self.pages.store_cell(pages, (row, stored), cell)?;
+        RowKey::token_of(row).map_or(Ok(()), |token| self.note_pages(state, row, token, cell))
+    }
+
+    /// Records a region's first paged value and a leaf's first blob. The note precedes the row, and is harmless without it.
+    fn note_pages(
+        &self,
+        state: &mut RegionState,
+        row: &[u8],
+        token: Token,
+        cell: &Cell,
+    ) -> Result<(), Fault> {
+        let leaf = Some(leaf_of(self.partitions, token))
+            .filter(|leaf| has_blob(cell) && !state.blob_leaves.contains(leaf));
+        let mut note = Vec::new();
+        if (leaf.is_some() || !state.has_pages)
+            && let Some(mut entries) = note_derived(state, self.region_of(row, token), &mut note)
+        {
+            entries.pages(leaf);
+            entries.finish(self.stamps.latest());
+            self.intake.submit([], &note)?;
+        }
         state.has_pages = true;
-        self.pages.store_cell(pages, (row, stored), cell)
+        state.blob_leaves.extend(leaf);
+        Ok(())
+    }
+
+    fn region_of(&self, row: &[u8], token: Token) -> Region {
+        Region {
+            db: Db(row.first().copied().unwrap_or_default()),
+            partition: self.partitions.of_token(token),
+        }
     }
 
     /// Stores rows that are local to this replica, or whose change is invisible to peers.
@@ -62,16 +93,42 @@ impl ApplyPath<'_> {
         state: &mut RegionState,
         rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
     ) -> Result<(), Fault> {
-        for (row, mut cell) in rows {
-            let mut pages = PageChanges::default();
-            self.page(state, &mut pages, (&row, None), &mut cell)?;
-            let row = put(row, &cell);
-            let changes = pages.changes().chain([row.clone()]);
-            let ticket = self.intake.submit(changes, &[])?;
-            state.last = ticket;
-            self.pages.submitted(pages, ticket);
-            self.cache_row(state, row, cell, ticket);
+        rows.into_iter()
+            .try_for_each(|row| self.store_row(state, row, &[]))
+    }
+
+    fn store_row(
+        &self,
+        state: &mut RegionState,
+        (row, mut cell): (Bytes, Arc<Cell>),
+        note: &[u8],
+    ) -> Result<(), Fault> {
+        let mut pages = PageChanges::default();
+        self.page(state, &mut pages, (&row, None), &mut cell)?;
+        let row = put(row, &cell);
+        let changes = pages.changes().chain([row.clone()]);
+        let ticket = self.intake.submit(changes, note)?;
+        state.last = ticket;
+        self.pages.submitted(pages, ticket);
+        self.cache_row(state, row, cell, ticket);
+        Ok(())
+    }
+
+    /// Stores a head row in which only the next deadline of a hash field has changed.
+    pub(in crate::replica) fn move_deadline(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        token: Token,
+        (before, after): (&Cell, Cell),
+    ) -> Result<(), Fault> {
+        let (mut note, after) = (Vec::new(), Arc::new(after));
+        if let Some(mut entries) = note_derived(state, self.region_of(row, token), &mut note) {
+            entries.head(leaf_of(self.partitions, token), 0, before, &after);
+            entries.finish(self.stamps.latest());
         }
+        self.store_row(state, (row.clone(), after.clone()), &note)?;
+        state.count(token, before, &after);
         Ok(())
     }
 
@@ -125,14 +182,16 @@ impl ApplyPath<'_> {
     pub(super) fn submit(
         &self,
         (state, region): (&mut RegionState, Region),
-        (rows, count): (impl Iterator<Item = Change>, usize),
+        ready: &mut ReadyRows,
         pages: PageChanges,
         gained: &Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
+        let (notes, derived_at) = (std::mem::take(&mut ready.notes), ready.derived_at);
+        let (rows, count) = ready.changes();
         let changes = rows.chain(pages.changes());
         let ticket = if count < COMMITTED_ROWS && pages.is_empty() {
-            self.hints.submit(changes, &note(region, gained), hint)?
+            self.hints.submit(changes, &notes, hint)?
         } else {
             let changes: Vec<Change> = changes.collect();
             let bytes: usize = changes.iter().map(Change::weight).sum();
@@ -141,9 +200,9 @@ impl ApplyPath<'_> {
             let may_stage = hint.is_none() && state.reserved().is_none();
             if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
                 state.effort.spend(usize::MAX, self.long_work)?;
-                self.commit_large([(state, region, gained)], changes)?
+                self.commit_large([(state, region, gained, &notes[derived_at..])], changes)?
             } else {
-                self.hints.submit(changes, &note(region, gained), hint)?
+                self.hints.submit(changes, &notes, hint)?
             }
         };
         if count >= COMMITTED_ROWS {
@@ -157,11 +216,11 @@ impl ApplyPath<'_> {
     /// would list every dot and cannot be staged.
     pub(super) fn commit_large<'s>(
         &self,
-        regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained)>,
+        regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained, &'s [u8])>,
         mut changes: Vec<Change>,
     ) -> Result<Ticket, Fault> {
         let mut notes = Vec::new();
-        for (state, region, gained) in regions {
+        for (state, region, gained, derived) in regions {
             let (clock, counter) = (state.clock.clone(), state.counter);
             for dot in gained {
                 state.clock.add(*dot);
@@ -174,7 +233,8 @@ impl ApplyPath<'_> {
             changes.push(Change::put(Space::Clocks, record_key(region), record));
             // Log one dot anyway: a batch without a clock note is not counted, and a reopened store uses that count to detect
             // lost writes.
-            notes.extend_from_slice(&note(region, gained.get(..1).unwrap_or_default()));
+            note_dots(region, gained.get(..1).unwrap_or_default(), &mut notes);
+            notes.extend_from_slice(derived);
         }
         self.committer
             .commit_large(changes, &notes)

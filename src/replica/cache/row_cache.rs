@@ -54,6 +54,8 @@ pub struct RowCache {
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
+    /// Set until the regions that started from a checkpoint are loaded. Meanwhile every miss reads the store.
+    is_cold: AtomicBool,
     /// The number of random numbers generated so far.
     draws: AtomicU64,
     access_stats: AccessStats,
@@ -126,6 +128,7 @@ impl RowCache {
             garbage: Mutex::default(),
             hits: Lanes::default(),
             misses: AtomicU64::new(0),
+            is_cold: AtomicBool::new(false),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
             stream_settings: RwLock::default(),
@@ -357,6 +360,14 @@ impl RowCache {
         black_box(rows.fold(0, |seen, row| seen ^ row));
     }
 
+    pub fn is_cold(&self) -> bool {
+        self.is_cold.load(Ordering::Acquire)
+    }
+
+    pub fn set_cold(&self, is_cold: bool) {
+        self.is_cold.store(is_cold, Ordering::Release);
+    }
+
     fn shard(&self, hash: u128) -> &Shard {
         &self.shards[(hash >> 96) as usize & (self.shards.len() - 1)]
     }
@@ -429,7 +440,7 @@ impl RowCache {
             Some(_) if self.has_failed() && !table.is_stored(hash, self.uncommitted()) => None,
             Some(CachedKey::Packed(stored)) => Some(unpack(stored)?),
             Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
-            None => (!table.has_lost()).then(Arc::default),
+            None => (!table.has_lost() && !self.is_cold()).then(Arc::default),
         };
         drop(table);
         let Some(cell) = cell else {

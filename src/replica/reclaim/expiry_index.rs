@@ -42,9 +42,20 @@ struct Spilled {
     first: u64,
     /// The Merkle leaf being scanned, and the token at which to resume. The leaf's `earliest` covers only the tokens before that.
     visit: Option<(usize, u64)>,
+    /// Whether all of these deadlines came from a checkpoint, so that the warm-up replaces them with entries.
+    is_restored: bool,
 }
 
 impl Spilled {
+    fn new() -> Box<Spilled> {
+        Box::new(Spilled {
+            earliest: [u64::MAX; LEAVES],
+            first: u64::MAX,
+            visit: None,
+            is_restored: true,
+        })
+    }
+
     fn note(&mut self, leaf: usize, end: u64) {
         self.earliest[leaf] = self.earliest[leaf].min(end);
         self.first = self.first.min(end);
@@ -63,6 +74,47 @@ pub struct ExpirySum {
 }
 
 impl ExpiryIndex {
+    /// Creates an index whose deadlines are all spilled.
+    pub fn of_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
+        let mut index = ExpiryIndex {
+            sum,
+            ..ExpiryIndex::default()
+        };
+        for (leaf, end) in earliest {
+            index
+                .spilled
+                .get_or_insert_with(Spilled::new)
+                .note(leaf, end);
+        }
+        index
+    }
+
+    /// Returns a lower bound for the deadlines of each leaf, or `u64::MAX` if it has none.
+    pub fn earliest_by_leaf(&self, leaf_of: impl Fn(Token) -> usize) -> [u64; LEAVES] {
+        let mut earliest = self
+            .spilled
+            .as_ref()
+            .map_or([u64::MAX; LEAVES], |it| it.earliest);
+        let partly_read = self.spilled.iter().filter_map(|it| Some((it.visit?.0, 1)));
+        for (leaf, end) in self
+            .keys
+            .keys()
+            .map(|(end, token)| (leaf_of(*token), *end))
+            .chain(partly_read)
+        {
+            earliest[leaf] = earliest[leaf].min(end);
+        }
+        earliest
+    }
+
+    /// Adds entries for deadlines that a checkpoint has already counted. Does nothing once the index was reset or has spilled.
+    pub fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
+        if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
+            self.keys.extend(entries);
+            self.spilled.take_if(|_| is_last);
+        }
+    }
+
     /// Returns an index that only collects deadline changes, for [`ExpiryIndex::rejoin`].
     pub fn of_moves() -> ExpiryIndex {
         ExpiryIndex {
@@ -126,13 +178,8 @@ impl ExpiryIndex {
         while self.keys.len() > most
             && let Some(((end, token), _)) = self.keys.pop_last()
         {
-            let spilled = self.spilled.get_or_insert_with(|| {
-                Box::new(Spilled {
-                    earliest: [u64::MAX; LEAVES],
-                    first: u64::MAX,
-                    visit: None,
-                })
-            });
+            let spilled = self.spilled.get_or_insert_with(Spilled::new);
+            spilled.is_restored = false;
             spilled.note(leaf_of(token), end);
         }
     }

@@ -15,7 +15,7 @@ use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
-use crate::replica::clock_notes::cancel_notes;
+use crate::replica::checkpoint::{self, region_notes::cancel_notes};
 use crate::replica::pages::{PageChanges, may_be_paged};
 use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
@@ -120,9 +120,10 @@ impl Reclaimer<'_> {
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()))
             .chain(pages.changes());
-        let ticket = self
-            .intake
-            .submit(removed.chain([record]), &cancel_notes(region))?;
+        let ticket = self.intake.submit(
+            removed.chain([record, checkpoint::removal(region)]),
+            &cancel_notes(region),
+        )?;
         self.pages.submitted(pages, ticket);
         *state = after;
         state.last = ticket;

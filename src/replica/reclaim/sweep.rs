@@ -112,8 +112,8 @@ impl Reclaimer<'_> {
         summary.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
         let mut after = Cell::clone(&before);
         after.set_summary(Some(Box::new(summary)));
-        state.count(token, &before, &after);
-        self.apply_path.store_head(&mut state, &head, after)?;
+        self.apply_path
+            .move_deadline(&mut state, &head, token, (&before, after))?;
         Ok(false)
     }
 

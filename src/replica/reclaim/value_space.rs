@@ -14,6 +14,10 @@ use crate::replica::Intake;
 pub(in crate::replica) struct Overgrown(Mutex<Vec<(Region, Bytes)>>);
 
 impl Overgrown {
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     pub fn note(&self, region: Region, row: Bytes) {
         self.0.lock().push((region, row));
     }
@@ -22,7 +26,7 @@ impl Overgrown {
 impl Reclaimer<'_> {
     /// Whether [`Reclaimer::reclaim_space`] has anything to do.
     pub fn has_space_to_reclaim(&self) -> bool {
-        self.pages.has_garbage() || !self.overgrown.0.lock().is_empty()
+        self.pages.has_garbage() || !self.overgrown.is_empty()
     }
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.

@@ -69,7 +69,7 @@ impl Machine {
 
     /// Stops the replica cleanly and opens it again.
     pub fn stop_and_start(&mut self) {
-        self.replica.checkpoint().unwrap();
+        self.replica.checkpoints().write().unwrap();
         self.commit();
         self.replica.retire().unwrap();
         self.restart();

@@ -1,0 +1,192 @@
+//! The stored form of a region's derived state: Merkle tree, counts, size and deadlines.
+//!
+//! A checkpoint and a note use the same encoding: a list of entries that are added to the state. Entries commute, so the notes
+//! of a reservation may interleave with those of other keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::BufMut;
+
+use super::CheckpointState;
+use crate::base::codec::{DecodeError, Decoded, Reader, put_i128, put_signed, put_varint};
+use crate::causality::{Cell, Stamp};
+use crate::replica::data_size::DataSize;
+use crate::replica::reclaim::expiry_index::{ExpiryIndex, ExpirySum, end_of};
+use crate::replica::region::{RegionState, count_changes, leaf_of};
+use crate::ring::partition::Partitions;
+use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
+
+/// Ends the list. Followed by the replica's latest stamp.
+const END: u8 = 0;
+const LEAF_HASH: u8 = 1;
+const COUNTS: u8 = 2;
+const SIZE: u8 = 3;
+const DEADLINE_SUM: u8 = 4;
+const LEAF_DEADLINE: u8 = 5;
+const PAGES: u8 = 6;
+const BLOB_LEAF: u8 = 7;
+
+/// Appends entries to a buffer.
+pub struct EntryWriter<'a>(pub &'a mut Vec<u8>);
+
+impl EntryWriter<'_> {
+    /// Writes the whole derived state of a region.
+    pub fn region(&mut self, state: &RegionState, partitions: Partitions) {
+        let hashes = (0..BRANCHES).flat_map(|branch| state.tree.leaves(branch));
+        hashes
+            .enumerate()
+            .for_each(|(leaf, hash)| self.hash(leaf, hash));
+        self.numbers(COUNTS, state.tally().counts().map(u64::cast_signed));
+        self.size(&state.size);
+        let sum = state.expiry_index.sum();
+        self.deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
+        let earliest = state
+            .expiry_index
+            .earliest_by_leaf(|token| leaf_of(partitions, token));
+        for (leaf, deadline) in earliest
+            .into_iter()
+            .enumerate()
+            .filter(|it| it.1 != u64::MAX)
+        {
+            self.deadline(leaf, deadline);
+        }
+        if state.has_pages {
+            self.pages(state.blob_leaves.iter().copied());
+        }
+    }
+
+    /// Writes the change of one head row. `hash` is the change of its Merkle leaf.
+    #[inline]
+    pub fn head(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
+        self.hash(leaf, hash);
+        let (counts, may_expire) = count_changes(before, after);
+        self.numbers(COUNTS, counts);
+        if may_expire
+            && let (old, new) = (end_of(before), end_of(after))
+            && old != new
+        {
+            let keys = i64::from(new.is_some()) - i64::from(old.is_some());
+            self.deadline_sum(keys, new.map_or(0, i128::from) - old.map_or(0, i128::from));
+            new.into_iter().for_each(|new| self.deadline(leaf, new));
+        }
+    }
+
+    #[inline]
+    pub fn size(&mut self, change: &DataSize) {
+        self.numbers(SIZE, change.sums());
+    }
+
+    /// Writes that the region has paged values, and that these leaves refer to blobs.
+    pub fn pages(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
+        self.0.put_u8(PAGES);
+        blob_leaves
+            .into_iter()
+            .for_each(|leaf| self.leaf(BLOB_LEAF, leaf));
+    }
+
+    #[inline]
+    pub fn finish(self, latest: Stamp) {
+        self.0.push(END);
+        self.0.put_u64(latest.0);
+    }
+
+    #[inline]
+    fn leaf(&mut self, entry: u8, leaf: usize) {
+        let [high, low] = (leaf as u16).to_be_bytes();
+        self.0.extend([entry, high, low]);
+    }
+
+    #[inline]
+    fn hash(&mut self, leaf: usize, hash: u128) {
+        if hash != 0 {
+            self.leaf(LEAF_HASH, leaf);
+            self.0.put_u128(hash);
+        }
+    }
+
+    #[inline]
+    fn numbers(&mut self, entry: u8, numbers: [i64; 4]) {
+        if numbers != [0; 4] {
+            self.0.push(entry);
+            numbers.into_iter().for_each(|it| put_signed(self.0, it));
+        }
+    }
+
+    fn deadline_sum(&mut self, keys: i64, ms: i128) {
+        self.0.push(DEADLINE_SUM);
+        put_signed(self.0, keys);
+        put_i128(self.0, ms);
+    }
+
+    fn deadline(&mut self, leaf: usize, ms: u64) {
+        self.leaf(LEAF_DEADLINE, leaf);
+        put_varint(self.0, ms);
+    }
+}
+
+/// The sum of the entries that were read for one region.
+#[derive(Default)]
+pub struct DerivedState {
+    tree: HashTree,
+    counts: [i64; 4],
+    size: [i64; 4],
+    deadline_sum: ExpirySum,
+    earliest: BTreeMap<usize, u64>,
+    has_pages: bool,
+    blob_leaves: BTreeSet<usize>,
+    latest: Stamp,
+}
+
+impl DerivedState {
+    /// Adds one list of entries. Sums wrap, because notes are read before their checkpoint.
+    pub fn add(&mut self, reader: &mut Reader) -> Decoded<()> {
+        loop {
+            match reader.u8()? {
+                LEAF_HASH => self.tree.toggle(read_leaf(reader)?, reader.u128()?),
+                COUNTS => add_numbers(&mut self.counts, reader)?,
+                SIZE => add_numbers(&mut self.size, reader)?,
+                DEADLINE_SUM => {
+                    let sum = &mut self.deadline_sum;
+                    sum.keys = sum.keys.wrapping_add_signed(reader.signed()?);
+                    sum.ms = sum.ms.wrapping_add_signed(reader.i128()?);
+                }
+                LEAF_DEADLINE => {
+                    let earliest = self.earliest.entry(read_leaf(reader)?).or_insert(u64::MAX);
+                    *earliest = reader.varint()?.min(*earliest);
+                }
+                PAGES => self.has_pages = true,
+                BLOB_LEAF => _ = self.blob_leaves.insert(read_leaf(reader)?),
+                END => {
+                    self.latest = self.latest.max(Stamp(reader.u64()?));
+                    return Ok(());
+                }
+                _ => return Err(DecodeError::Unknown("checkpoint entry")),
+            }
+        }
+    }
+
+    /// Moves the result into a newly opened region, and returns the latest stamp.
+    pub fn restore(self, state: &mut RegionState, checkpoint: CheckpointState) -> Stamp {
+        state.tree = self.tree;
+        state.add_counts(self.counts);
+        state.size = DataSize::of_sums(self.size);
+        state.expiry_index = ExpiryIndex::of_checkpoint(self.deadline_sum, self.earliest);
+        (state.has_pages, state.blob_leaves) = (self.has_pages, self.blob_leaves);
+        state.checkpoint = checkpoint;
+        self.latest
+    }
+}
+
+fn read_leaf(reader: &mut Reader) -> Decoded<usize> {
+    let leaf = usize::from(reader.u16()?);
+    (leaf < LEAVES)
+        .then_some(leaf)
+        .ok_or(DecodeError::Invalid("leaf number"))
+}
+
+fn add_numbers(sums: &mut [i64; 4], reader: &mut Reader) -> Decoded<()> {
+    for sum in sums {
+        *sum = sum.wrapping_add(reader.signed()?);
+    }
+    Ok(())
+}

@@ -1,0 +1,339 @@
+//! Checkpoints, which let a node start without reading its rows.
+//!
+//! ```text
+//! write       rows + a note of the change to clock, Merkle tree, counts and deadlines, in one batch
+//! checkpoint  each changed region's clock and derived state; then the older notes are deleted
+//! start       checkpoint + later notes ─▶ serve ─▶ in the background: fill the row cache and the exact deadlines
+//! scrub       scan of the rows, compared with the derived state
+//! ```
+//!
+//! A region has no checkpoint while it is small, or while a flush still hides some of its rows. It is then scanned at startup.
+
+mod derived;
+pub(super) mod region_notes;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::derived::{DerivedState, EntryWriter};
+use super::cache::row_cache::decode;
+use super::read::row_bounds;
+use super::reclaim::expiry_index::end_of;
+use super::region::{RegionState, tokens_of_leaf};
+use super::{Intake, Replica};
+use crate::base::codec::{DecodeError, Reader};
+use crate::base::id::Region;
+use crate::causality::Cell;
+use crate::model::delta::put_region;
+use crate::model::{Fault, RowKey};
+use crate::storage::{Change, Scroll, Space, Ticket};
+
+/// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
+const REGIONS_PER_COMMIT: usize = 16;
+/// Rows that the warm-up reads each time it locks a region.
+const WARMED_AT_ONCE: usize = if cfg!(test) { 3 } else { 256 };
+
+/// How a region's stored checkpoint relates to its derived state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum CheckpointState {
+    #[default]
+    Absent,
+    Current,
+    /// Notes hold later changes.
+    Behind,
+}
+
+#[derive(Default)]
+pub(super) struct CheckpointProgress {
+    /// The committer's last ticket when the last checkpoint ended.
+    written_at: AtomicU64,
+    /// Restored regions that are not warmed up yet, each with the next row to read.
+    cold: Mutex<Vec<(Region, Bytes)>>,
+}
+
+/// Writes, restores and verifies the checkpoints of a replica.
+pub struct Checkpoints<'a> {
+    replica: &'a Replica,
+}
+
+impl Replica {
+    pub fn checkpoints(&self) -> Checkpoints<'_> {
+        Checkpoints { replica: self }
+    }
+}
+
+impl Checkpoints<'_> {
+    /// The size of a region at which a scan takes longer than reading a checkpoint.
+    fn least_rows(&self) -> u64 {
+        self.replica.pages.sizes().long_rows as u64
+    }
+
+    /// Returns whether the notes have grown enough to slow a start: by default, after about a million writes.
+    pub fn is_due(&self) -> bool {
+        let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
+        self.replica.committer.last().0.saturating_sub(written_at)
+            > self.least_rows().saturating_pow(2)
+    }
+
+    /// Stores the state of each changed region and deletes the notes that this replaces. Blocks.
+    pub fn write(&self) -> Result<Ticket, Fault> {
+        let Replica {
+            intake,
+            committer,
+            regions,
+            ..
+        } = self.replica;
+        intake.check_takes(Intake::Removals)?;
+        let (before, mut written) = (committer.current_batch(), 0);
+        for region in regions.all().collect::<Vec<_>>() {
+            written += usize::from(self.write_region(&mut regions.lock(region), region)?);
+            if written == REGIONS_PER_COMMIT {
+                committer.commit_pending();
+                written = 0;
+            }
+        }
+        loop {
+            let (ticket, has_more) = committer.checkpoint([], before)?;
+            if !has_more {
+                self.replica
+                    .checkpoint_progress
+                    .written_at
+                    .store(ticket.0, Relaxed);
+                return Ok(ticket);
+            }
+            committer.commit_pending();
+        }
+    }
+
+    /// Returns whether the region had anything to store.
+    fn write_region(&self, state: &mut RegionState, region: Region) -> Result<bool, Fault> {
+        let replica = self.replica;
+        let needs_checkpoint = match state.checkpoint {
+            // Only a scan finds the oversized rows of format 2, so their migration must finish first.
+            CheckpointState::Absent => {
+                state.clear.is_none()
+                    && state.tally().keys + state.size.stored_elements() >= self.least_rows()
+                    && replica.overgrown.is_empty()
+            }
+            other => other == CheckpointState::Behind,
+        };
+        if needs_checkpoint {
+            let mut record = Vec::new();
+            record.put_u64(self.fingerprint());
+            let mut entries = EntryWriter(&mut record);
+            entries.region(state, replica.partitions);
+            entries.finish(replica.stamps.latest());
+            let change = Change::put(Space::Clocks, key_of(region), record);
+            replica
+                .intake
+                .submit([change], &region_notes::covered_note(region))?;
+            state.checkpoint = CheckpointState::Current;
+        } else if !state.noted {
+            return Ok(false);
+        }
+        replica
+            .apply_path()
+            .write_record(state, region)
+            .map(|_| true)
+    }
+
+    /// Identifies the hash seed and partition count that a Merkle tree depends on.
+    fn fingerprint(&self) -> u64 {
+        xxh3_64_with_seed(
+            &self.replica.partitions.count().to_be_bytes(),
+            self.replica.hash_seed,
+        )
+    }
+
+    /// Restores the regions that have a checkpoint, and returns their row ranges in ascending order.
+    pub(super) fn restore(
+        &self,
+        mut notes: BTreeMap<Region, DerivedState>,
+    ) -> Result<Vec<[Bytes; 2]>, Fault> {
+        let replica = self.replica;
+        let mut restored = Vec::new();
+        for region in replica.regions.all() {
+            let Some(record) = replica.store.get(Space::Clocks, &key_of(region))? else {
+                continue;
+            };
+            let damaged = |error: DecodeError| {
+                Fault::Store(format!("cannot read the checkpoint of {region}: {error}"))
+            };
+            let mut reader = Reader::new(record);
+            if reader.u64().map_err(damaged)? != self.fingerprint() {
+                replica.intake.submit([removal(region)], &[])?;
+                continue;
+            }
+            let (mut derived, checkpoint) = match notes.remove(&region) {
+                Some(derived) => (derived, CheckpointState::Behind),
+                None => (DerivedState::default(), CheckpointState::Current),
+            };
+            derived.add(&mut reader).map_err(damaged)?;
+            let mut state = replica.regions.lock(region);
+            replica
+                .stamps
+                .resume_after(derived.restore(&mut state, checkpoint));
+            self.count_blobs(&mut state, region)?;
+            let bounds = row_bounds(replica.partitions, region);
+            replica
+                .checkpoint_progress
+                .cold
+                .lock()
+                .push((region, bounds[0].clone()));
+            restored.push(bounds);
+        }
+        replica.row_cache.set_cold(!restored.is_empty());
+        restored.sort();
+        Ok(restored)
+    }
+
+    /// Reads the leaves that refer to blobs. Startup deletes every blob that is not counted here or by the scan.
+    fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
+        for leaf in std::mem::take(&mut state.blob_leaves) {
+            let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
+            for row in self.rows([first, end].map(|token| RowKey::bound(region.db, token))) {
+                let cell = decode(&row?.1)?;
+                if has_blob(&cell) {
+                    self.replica.pages.take_in(&cell);
+                    state.blob_leaves.insert(leaf);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Loads the next keys of a restored region into the row cache, the expiry index and the list of range tombstones.
+    /// Returns false when all regions are done. Blocks.
+    pub fn warm_up(&self) -> Result<bool, Fault> {
+        let mut cold = self.replica.checkpoint_progress.cold.lock();
+        let Some((region, from)) = cold.last_mut() else {
+            self.replica.row_cache.set_cold(false);
+            return Ok(false);
+        };
+        match self.warm_rows(*region, from)? {
+            Some(next) => *from = next,
+            None => _ = cold.pop(),
+        }
+        Ok(true)
+    }
+
+    /// Returns the row to continue at. Keys that share a token are read together, since they may share an expiry entry.
+    fn warm_rows(&self, region: Region, from: &Bytes) -> Result<Option<Bytes>, Fault> {
+        let (replica, reader) = (self.replica, self.replica.reader());
+        let Some(mut state) = reader.lock_stored(region)? else {
+            return Ok(None);
+        };
+        let [_, end] = row_bounds(replica.partitions, region);
+        let (mut heads, mut count, mut last) = (Vec::new(), 0, None);
+        let (mut seek, mut next) = (Some(from.clone()), None);
+        while let Some(from) = seek.take() {
+            replica
+                .store
+                .visit(Space::Data, &from, &end, &mut |row, raw| {
+                    let token = RowKey::token_of(row);
+                    if count >= WARMED_AT_ONCE && token != last {
+                        next = Some(Bytes::copy_from_slice(row));
+                        return ControlFlow::Break(());
+                    }
+                    (count, last) = (count + 1, token);
+                    if RowKey::is_head(row) {
+                        heads.push([row, raw].map(Bytes::copy_from_slice));
+                    } else if count > WARMED_AT_ONCE {
+                        seek = RowKey::head_of(row).map(|head| RowKey::after_key(&head));
+                        return ControlFlow::Break(());
+                    }
+                    ControlFlow::Continue(())
+                })?;
+        }
+        let mut deadlines = BTreeMap::new();
+        for [row, raw] in heads {
+            let cell = Arc::new(decode(&raw)?);
+            replica.row_cache.warm(&row, &cell, &raw);
+            state.note_ended(&row, &cell);
+            if let Some(entry) = end_of(&cell).zip(RowKey::token_of(&row)) {
+                *deadlines.entry(entry).or_default() += 1;
+            }
+        }
+        state.expiry_index.load(deadlines, next.is_none());
+        Ok(next)
+    }
+
+    /// Compares a region's derived state with its rows, and rebuilds it if they differ. Returns the bytes read. Blocks.
+    pub fn verify(&self, region: Region) -> Result<usize, Fault> {
+        let (replica, reader) = (self.replica, self.replica.reader());
+        let lock = || {
+            reader
+                .lock_stored(region)
+                .map(|state| state.filter(|it| it.checkpoint != CheckpointState::Absent))
+        };
+        let rows = || self.rows(row_bounds(replica.partitions, region));
+        let totals = |it: &RegionState| {
+            (
+                it.tree.root(),
+                it.tally().counts(),
+                it.size,
+                it.expiry_index.sum(),
+            )
+        };
+        let Some((expected, snapshot)) = lock()?.map(|state| (totals(&state), rows())) else {
+            return Ok(0);
+        };
+        let (scanned, bytes) = self.derive(snapshot)?;
+        if totals(&scanned) != expected
+            && let Some(mut state) = lock()?
+        {
+            tracing::error!(
+                "The checkpoint of {region} does not match its rows and is rebuilt; please report this"
+            );
+            let (scanned, _) = self.derive(rows())?;
+            replica.intake.submit([removal(region)], &[])?;
+            state.reset_derived();
+            state.add_counts(scanned.tally().counts().map(u64::cast_signed));
+            (state.tree, state.size, state.expiry_index) =
+                (scanned.tree, scanned.size, scanned.expiry_index);
+            state.checkpoint = CheckpointState::Absent;
+        }
+        Ok(bytes)
+    }
+
+    fn derive(&self, rows: Scroll) -> Result<(RegionState, usize), Fault> {
+        let (mut state, mut bytes) = (RegionState::default(), 0);
+        for row in rows {
+            let (row, raw) = row?;
+            let cell = decode(&raw)?;
+            self.replica.apply_path().take_in(&mut state, &row, &cell);
+            state.size.count_element(&row, &Cell::default(), &cell);
+            bytes += row.len() + raw.len();
+        }
+        Ok((state, bytes))
+    }
+
+    fn rows(&self, [from, to]: [Bytes; 2]) -> Scroll {
+        self.replica.store.scroll(Space::Data, &from, &to)
+    }
+}
+
+/// Returns the change that deletes a region's checkpoint.
+pub(super) fn removal(region: Region) -> Change {
+    Change::remove(Space::Clocks, key_of(region))
+}
+
+pub(super) fn has_blob(stored: &Cell) -> bool {
+    stored
+        .texts()
+        .any(|text| text.paged().is_some_and(|it| !it.extents.is_empty()))
+}
+
+fn key_of(region: Region) -> Vec<u8> {
+    let mut key = vec![b'D'];
+    put_region(region, &mut key);
+    key
+}

@@ -1,0 +1,99 @@
+//! Notes: short records of how a batch changed the state of each region, stored in that batch.
+//!
+//! ```text
+//! region            dots      the clock gained these dots; an empty list cancels the region's earlier dots
+//! region | DERIVED  entries   the derived state changed
+//! region | COVERED            a checkpoint in this batch includes the region's earlier entries
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::CheckpointState;
+use super::derived::{DerivedState, EntryWriter};
+use crate::base::codec::{Decoded, Reader};
+use crate::base::id::Region;
+use crate::causality::dot::{put_dots, read_dots};
+use crate::causality::{Clock, Dot};
+use crate::model::delta::{put_region, read_region};
+use crate::replica::region::RegionState;
+
+/// Flags in the partition number, which needs only 14 bits.
+const DERIVED: u16 = 1 << 15;
+const COVERED: u16 = 1 << 14;
+
+/// Appends the dots that a region's clock gained, if there are any.
+#[inline]
+pub fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
+    if !gained.is_empty() {
+        put_region(region, out);
+        put_dots(out, gained);
+    }
+}
+
+/// Returns the note that cancels a region's earlier dots.
+pub fn cancel_notes(region: Region) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_region(region, &mut out);
+    put_dots(&mut out, &[]);
+    out
+}
+
+/// Begins a note of changes to the derived state, if the region has a checkpoint to add them to.
+#[inline]
+pub fn note_derived<'a>(
+    state: &mut RegionState,
+    mut region: Region,
+    out: &'a mut Vec<u8>,
+) -> Option<EntryWriter<'a>> {
+    if state.checkpoint == CheckpointState::Absent {
+        return None;
+    }
+    state.checkpoint = CheckpointState::Behind;
+    region.partition.0 |= DERIVED;
+    put_region(region, out);
+    Some(EntryWriter(out))
+}
+
+/// Returns the note that accompanies a region's checkpoint.
+pub(super) fn covered_note(mut region: Region) -> Vec<u8> {
+    let mut out = Vec::new();
+    region.partition.0 |= COVERED;
+    put_region(region, &mut out);
+    out
+}
+
+/// The changes that the stored notes add to each region's record and checkpoint.
+#[derive(Default)]
+pub struct ReplayedNotes {
+    pub clocks: BTreeMap<Region, Clock>,
+    pub derived: BTreeMap<Region, DerivedState>,
+}
+
+impl ReplayedNotes {
+    /// Adds the notes of the next batch.
+    pub fn add(&mut self, raw: Bytes) -> Decoded<()> {
+        let mut reader = Reader::new(raw);
+        while reader.remaining() > 0 {
+            let mut region = read_region(&mut reader)?;
+            let flags = region.partition.0 & (DERIVED | COVERED);
+            region.partition.0 ^= flags;
+            match flags {
+                DERIVED => self.derived.entry(region).or_default().add(&mut reader)?,
+                COVERED => _ = self.derived.remove(&region),
+                _ => match read_dots::<SmallVec<[Dot; 4]>>(&mut reader)?[..] {
+                    [] => _ = self.clocks.remove(&region),
+                    [dot] => _ = self.clocks.entry(region).or_default().add(dot),
+                    ref dots => self
+                        .clocks
+                        .entry(region)
+                        .or_default()
+                        .join(&dots.iter().copied().collect()),
+                },
+            }
+        }
+        Ok(())
+    }
+}
