@@ -55,13 +55,13 @@ pub trait Env: Send + Sync + 'static {
 
 impl dyn Env {
     /// Drops something large off the threads that serve sockets.
-    pub fn drop_aside(&self, large: impl Send + 'static) {
+    pub(crate) fn drop_aside(&self, large: impl Send + 'static) {
         drop(self.block(Box::new(move || drop(large))));
     }
 }
 
 /// Runs blocking work through `env` and returns its result, or `None` if the node stopped first.
-pub async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     env: &dyn Env,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {

@@ -52,7 +52,7 @@ pub mod replication;
 pub mod resp;
 pub mod ring;
 pub mod runtime;
-pub mod server;
+pub(crate) mod server;
 pub mod sim;
 pub mod storage;
 pub mod tls;

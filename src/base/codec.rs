@@ -25,7 +25,7 @@ pub type Decoded<T> = Result<T, DecodeError>;
 
 /// Appends `value` as LEB128: 7 bits a byte, least significant first, at most 10 bytes.
 #[inline]
-pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
+pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
     if value < 0x80 {
         return out.put_u8(value as u8);
     }
@@ -43,7 +43,7 @@ pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
 
 /// Splits a variable-length integer of at most nine bytes off a slice.
 #[inline]
-pub fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+pub(crate) fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (at, byte) in bytes.iter().enumerate().take(9) {
         value |= u64::from(byte & 0x7f) << (7 * at);
@@ -55,12 +55,12 @@ pub fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Appends a signed number, zigzag-coded so that small magnitudes stay short.
-pub fn put_signed(out: &mut impl BufMut, value: i64) {
+pub(crate) fn put_signed(out: &mut impl BufMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
 /// Appends a wide signed number, 16 bytes big-endian.
-pub fn put_i128(out: &mut impl BufMut, value: i128) {
+pub(crate) fn put_i128(out: &mut impl BufMut, value: i128) {
     out.put_i128(value);
 }
 
@@ -80,21 +80,21 @@ impl Reader {
         Reader(bytes)
     }
 
-    pub fn remaining(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.0.len()
     }
 
-    pub fn u8(&mut self) -> Decoded<u8> {
+    pub(crate) fn u8(&mut self) -> Decoded<u8> {
         self.need(1)?;
         Ok(self.0.get_u8())
     }
 
-    pub fn u16(&mut self) -> Decoded<u16> {
+    pub(crate) fn u16(&mut self) -> Decoded<u16> {
         self.need(2)?;
         Ok(self.0.get_u16())
     }
 
-    pub fn u32(&mut self) -> Decoded<u32> {
+    pub(crate) fn u32(&mut self) -> Decoded<u32> {
         self.need(4)?;
         Ok(self.0.get_u32())
     }
@@ -104,18 +104,18 @@ impl Reader {
         Ok(self.0.get_u64())
     }
 
-    pub fn u128(&mut self) -> Decoded<u128> {
+    pub(crate) fn u128(&mut self) -> Decoded<u128> {
         self.need(16)?;
         Ok(self.0.get_u128())
     }
 
-    pub fn i128(&mut self) -> Decoded<i128> {
+    pub(crate) fn i128(&mut self) -> Decoded<i128> {
         self.need(16)?;
         Ok(self.0.get_i128())
     }
 
     /// Reads a LEB128 number, and rejects more than 64 bits.
-    pub fn varint(&mut self) -> Decoded<u64> {
+    pub(crate) fn varint(&mut self) -> Decoded<u64> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -132,7 +132,7 @@ impl Reader {
     }
 
     /// Reads a zigzag-coded signed number.
-    pub fn signed(&mut self) -> Decoded<i64> {
+    pub(crate) fn signed(&mut self) -> Decoded<i64> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
@@ -164,7 +164,7 @@ impl Reader {
     }
 
     /// Takes all remaining bytes.
-    pub fn rest(&mut self) -> Bytes {
+    pub(crate) fn rest(&mut self) -> Bytes {
         self.0.split_off(0)
     }
 

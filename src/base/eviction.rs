@@ -2,7 +2,7 @@
 
 /// Which keys are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EvictionOrder {
+pub(crate) enum EvictionOrder {
     /// Least recently used.
     Lru,
     /// Least frequently used.
@@ -16,15 +16,15 @@ pub enum EvictionOrder {
 
 /// A `maxmemory-policy` that evicts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EvictionPolicy {
-    pub order: EvictionOrder,
+pub(crate) struct EvictionPolicy {
+    pub(crate) order: EvictionOrder,
     /// Whether only keys with a TTL may be evicted.
-    pub is_volatile: bool,
+    pub(crate) is_volatile: bool,
 }
 
 impl EvictionPolicy {
     /// The policy of this name; `None` for `noeviction`.
-    pub fn named(name: &str) -> Option<EvictionPolicy> {
+    pub(crate) fn named(name: &str) -> Option<EvictionPolicy> {
         let (keys, order) = name.split_once('-')?;
         let order = match order {
             "lru" => EvictionOrder::Lru,
@@ -43,7 +43,7 @@ impl EvictionPolicy {
 
 /// A value of `max-data` other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MaxData {
+pub(crate) enum MaxData {
     Bytes(u64),
     /// A percentage of the disk's size.
     Percent(u64),
@@ -51,7 +51,7 @@ pub enum MaxData {
 
 impl MaxData {
     /// Parses the canonical text of the setting.
-    pub fn parse(text: &str) -> Option<MaxData> {
+    pub(crate) fn parse(text: &str) -> Option<MaxData> {
         let positive = |digits: &str| digits.parse::<u64>().ok().filter(|it| *it > 0);
         match text.strip_suffix('%') {
             Some(percent) => positive(percent).map(MaxData::Percent),
@@ -60,7 +60,7 @@ impl MaxData {
     }
 
     /// Returns the limit in bytes, or `None` for a percentage of a disk that reports no size.
-    pub fn on_disk(self, size: u64) -> Option<u64> {
+    pub(crate) fn on_disk(self, size: u64) -> Option<u64> {
         match self {
             MaxData::Bytes(bytes) => Some(bytes),
             MaxData::Percent(percent) => (size > 0).then_some((size / 100).saturating_mul(percent)),
@@ -70,19 +70,19 @@ impl MaxData {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EvictionRules {
-    pub policy: Option<EvictionPolicy>,
-    pub max_data: Option<MaxData>,
+    pub(crate) policy: Option<EvictionPolicy>,
+    pub(crate) max_data: Option<MaxData>,
     /// `maxmemory-samples`.
-    pub samples: u64,
+    pub(crate) samples: u64,
     /// `lfu-log-factor`.
-    pub log_factor: u64,
+    pub(crate) log_factor: u64,
     /// `lfu-decay-time`; 0 for no decay.
-    pub decay_minutes: u64,
+    pub(crate) decay_minutes: u64,
 }
 
 impl EvictionRules {
     /// Whether the size of the data has to be watched.
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.policy.is_some() || self.max_data.is_some()
     }
 }

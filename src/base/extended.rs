@@ -23,7 +23,7 @@ const DIGITS_OF_RANGE: i64 = 5_000;
 
 /// A number of extended precision, or an infinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extended {
+pub(crate) struct Extended {
     negative: bool,
     magnitude: Magnitude,
 }
@@ -50,9 +50,9 @@ impl std::ops::Neg for Extended {
 }
 
 impl Extended {
-    pub const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
+    pub(crate) const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
     /// The largest finite number.
-    pub const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
+    pub(crate) const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
 
     const fn positive(mantissa: u64, exponent: i64) -> Self {
         Extended {
@@ -62,13 +62,13 @@ impl Extended {
     }
 
     /// Whether this is less than `other`. With gradual underflow, only equal numbers differ by zero.
-    pub fn is_below(self, other: Self) -> bool {
+    pub(crate) fn is_below(self, other: Self) -> bool {
         self.add(-other)
             .is_some_and(|it| it.negative && !it.is_zero())
     }
 
     /// Parses `text` like C's `strtold`, with correct rounding. Returns `None` for invalid text, spaces, overflow and underflow.
-    pub fn parse(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (negative, mantissa, exponent) = match Literal::parse(text)? {
             Literal::Infinity { negative } => {
                 return Some(Extended {
@@ -91,7 +91,7 @@ impl Extended {
     }
 
     /// Whether this is a number, not an infinity.
-    pub fn is_finite(self) -> bool {
+    pub(crate) fn is_finite(self) -> bool {
         self.magnitude != Magnitude::Infinite
     }
 
@@ -100,7 +100,7 @@ impl Extended {
         clippy::should_implement_trait,
         reason = "not total: there is no not-a-number to answer"
     )]
-    pub fn add(self, other: Self) -> Option<Self> {
+    pub(crate) fn add(self, other: Self) -> Option<Self> {
         use Magnitude::{Finite, Infinite};
         match (self.magnitude, other.magnitude) {
             (Infinite, Infinite) => (self.negative == other.negative).then_some(self),

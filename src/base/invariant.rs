@@ -29,9 +29,9 @@ thread_local! {
 /// An assertion that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
-pub struct Violation {
-    pub place: &'static Location<'static>,
-    pub message: String,
+pub(crate) struct Violation {
+    pub(crate) place: &'static Location<'static>,
+    pub(crate) message: String,
 }
 
 /// Asserts a condition in every build and with any setting. The message says what is wrong.
@@ -67,18 +67,18 @@ pub fn start_checking() {
 }
 
 /// Sets how the process ends when an assertion fails. Only the first call has an effect.
-pub fn stop_with(stop: fn(&Violation) -> !) {
+pub(crate) fn stop_with(stop: fn(&Violation) -> !) {
     STOP.get_or_init(|| stop);
 }
 
 /// Whether the process is ending because an assertion failed. No thread may commit anything from then on.
 #[inline]
-pub fn has_failed() -> bool {
+pub(crate) fn has_failed() -> bool {
     HAS_FAILED.load(Ordering::Acquire)
 }
 
 /// Passes this thread's assertion failures to `report` and continues execution. `None` restores the default.
-pub fn report_in_this_thread(report: Option<fn(Violation)>) {
+pub(crate) fn report_in_this_thread(report: Option<fn(Violation)>) {
     REPORT.set(report);
 }
 

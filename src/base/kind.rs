@@ -44,7 +44,7 @@ const INDEX: u8 = 0x80;
 
 impl Kind {
     /// Every kind of collection.
-    pub const COLLECTIONS: [Kind; 7] = [
+    pub(crate) const COLLECTIONS: [Kind; 7] = [
         Kind::Hash,
         Kind::Set,
         Kind::Zset,
@@ -75,7 +75,7 @@ impl Kind {
             .find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    pub fn of_number(number: u8) -> Option<Kind> {
+    pub(crate) fn of_number(number: u8) -> Option<Kind> {
         [Kind::Text]
             .into_iter()
             .chain(Kind::COLLECTIONS)
@@ -83,30 +83,30 @@ impl Kind {
     }
 
     /// Returns the row tag of this type's elements.
-    pub const fn tag(self) -> Tag {
+    pub(crate) const fn tag(self) -> Tag {
         Tag(self as u8)
     }
 }
 
 impl Tag {
-    pub const HEAD: Tag = Tag(0);
+    pub(crate) const HEAD: Tag = Tag(0);
     /// A stream's metadata: its last id and consumer groups.
-    pub const STREAM_SIDE: Tag = Tag(6);
+    pub(crate) const STREAM_SIDE: Tag = Tag(6);
     /// The index of hash fields by expiry time.
-    pub const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
+    pub(crate) const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
     /// Members of sorted sets by score.
     pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
     /// Pending entries of streams, by consumer.
-    pub const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
+    pub(crate) const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
     /// Records other nodes' counter contributions to removed elements, for any collection type.
-    pub const SEEN: Tag = Tag(INDEX | 7);
+    pub(crate) const SEEN: Tag = Tag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.
     pub fn of(byte: u8) -> Option<Tag> {
         Some(Tag(byte)).filter(|tag| tag.kind().is_some())
     }
 
-    pub const fn byte(self) -> u8 {
+    pub(crate) const fn byte(self) -> u8 {
         self.0
     }
 
@@ -122,7 +122,7 @@ impl Tag {
     }
 
     /// The row's role within its key.
-    pub fn role(self) -> RowRole {
+    pub(crate) fn role(self) -> RowRole {
         match self {
             Tag::HEAD => RowRole::Head,
             Tag::STREAM_SIDE => RowRole::Side,

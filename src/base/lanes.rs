@@ -9,7 +9,7 @@ const LANES: usize = 8;
 
 /// One `T` per thread slot (lane). A reader combines all of them.
 #[derive(Debug)]
-pub struct Lanes<T>([Lane<T>; LANES]);
+pub(crate) struct Lanes<T>([Lane<T>; LANES]);
 
 /// One thread's slot, aligned to two cache lines because processors fetch them in pairs.
 #[derive(Debug, Default)]
@@ -31,12 +31,12 @@ impl<T: Default> Default for Lanes<T> {
 
 impl<T> Lanes<T> {
     /// Returns the current thread's instance.
-    pub fn mine(&self) -> &T {
+    pub(crate) fn mine(&self) -> &T {
         let lane = MINE.get();
         &self.0.get(lane).unwrap_or_else(|| &self.0[choose()]).0
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|lane| &lane.0)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 const PARTS: u64 = 8;
 /// The number of doublings that the buckets cover above 8 microseconds.
 const OCTAVES: u64 = 23;
-pub const BUCKETS: usize = ((OCTAVES + 1) * PARTS) as usize;
+pub(crate) const BUCKETS: usize = ((OCTAVES + 1) * PARTS) as usize;
 
 fn bucket_of(took: Duration) -> usize {
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -32,7 +32,7 @@ fn upper_bound(bucket: usize) -> Duration {
 
 /// A histogram that collects latencies until [`Latencies::take`] drains it.
 #[derive(Debug)]
-pub struct Latencies([AtomicU32; BUCKETS]);
+pub(crate) struct Latencies([AtomicU32; BUCKETS]);
 
 impl Default for Latencies {
     fn default() -> Self {
@@ -42,12 +42,12 @@ impl Default for Latencies {
 
 impl Latencies {
     /// Records one latency.
-    pub fn note(&self, took: Duration) {
+    pub(crate) fn note(&self, took: Duration) {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts and resets them.
-    pub fn take(&self) -> BucketCounts {
+    pub(crate) fn take(&self) -> BucketCounts {
         let mut counts = BucketCounts::default();
         for (bucket, count) in self
             .0
@@ -63,7 +63,7 @@ impl Latencies {
 
 /// The sample counts of a histogram's non-empty buckets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BucketCounts {
+pub(crate) struct BucketCounts {
     buckets: Vec<(usize, u32)>,
     total: u64,
 }
@@ -75,7 +75,7 @@ impl BucketCounts {
     }
 
     /// The number of samples.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total
     }
 }
@@ -102,7 +102,7 @@ impl FromIterator<Duration> for BucketCounts {
 
 /// A latency histogram in which older samples weigh less.
 #[derive(Debug, Clone)]
-pub struct DecayingWindow {
+pub(crate) struct DecayingWindow {
     weights: Box<[f32; BUCKETS]>,
     total: f32,
 }
@@ -118,13 +118,13 @@ impl Default for DecayingWindow {
 
 impl DecayingWindow {
     /// Adds one sample.
-    pub fn note(&mut self, took: Duration) {
+    pub(crate) fn note(&mut self, took: Duration) {
         self.weights[bucket_of(took)] += 1.0;
         self.total += 1.0;
     }
 
     /// Adds a batch of samples.
-    pub fn add(&mut self, counts: &BucketCounts) {
+    pub(crate) fn add(&mut self, counts: &BucketCounts) {
         for (bucket, count) in &counts.buckets {
             self.weights[*bucket] += *count as f32;
         }
@@ -132,19 +132,19 @@ impl DecayingWindow {
     }
 
     /// Multiplies the weight of every sample by `part`.
-    pub fn fade(&mut self, part: f32) {
+    pub(crate) fn fade(&mut self, part: f32) {
         self.weights.iter_mut().for_each(|weight| *weight *= part);
         self.total = self.weights.iter().sum();
     }
 
     /// The total weight of the samples.
-    pub fn weight(&self) -> f32 {
+    pub(crate) fn weight(&self) -> f32 {
         self.total
     }
 
     /// The latency that `part` of the samples did not exceed; `None` without samples. Overestimates
     /// by less than a quarter, and never underestimates.
-    pub fn quantile(&self, part: f32) -> Option<Duration> {
+    pub(crate) fn quantile(&self, part: f32) -> Option<Duration> {
         if self.total < 0.5 {
             return None;
         }

@@ -45,14 +45,14 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 32 * 1024;
 
 /// Longest encoded row key, in bytes, as the storage engine has it.
-pub const MAX_ROW_KEY_BYTES: usize = 65_535;
+pub(crate) const MAX_ROW_KEY_BYTES: usize = 65_535;
 
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// The maximum number of arguments after authentication, as in Redis since 7.0. Nothing is allocated for arguments that have not
 /// arrived; those that have count towards `client-query-buffer-limit`.
-pub const MAX_ARGUMENTS: usize = i32::MAX as usize;
+pub(crate) const MAX_ARGUMENTS: usize = i32::MAX as usize;
 
 /// Most arguments before a client has authenticated, as Redis (CVE-2021-32675).
 pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
@@ -61,46 +61,46 @@ pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
 pub const MAX_BULK_UNAUTHENTICATED: usize = 16_384;
 
 /// The maximum bytes of requests and replies that are buffered for an unauthenticated client.
-pub const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
+pub(crate) const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
 
 /// Longest frame between nodes, in bytes, checked before anything is allocated.
-pub const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
+pub(crate) const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
 
 /// Longest string that a command may make out of others (APPEND, SETRANGE) and most memory that LCS may take, in bytes;
 /// the default of Redis' `proto-max-bulk-len`. What a client sends is held to the setting of that name instead.
 pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 
 /// Most levels of containers in a JSON document, as in Redis.
-pub const MAX_JSON_DEPTH: usize = 127;
+pub(crate) const MAX_JSON_DEPTH: usize = 127;
 
 /// The maximum number of JSON values that one command writes to a key. Each is held in memory as an uncommitted row.
-pub const MAX_JSON_VALUES: usize = 4 << 20;
+pub(crate) const MAX_JSON_VALUES: usize = 4 << 20;
 
 /// Most bytes of a Bloom filter, enough for Redis' largest capacity at its default error rate. An export holds them in memory.
-pub const MAX_BLOOM_BYTES: u64 = 2 << 30;
+pub(crate) const MAX_BLOOM_BYTES: u64 = 2 << 30;
 
 /// The maximum number of commands that a node coordinates or has forwarded at once. Further ones are refused without effect. Each
 /// client may pipeline many, and each takes a few hundred bytes besides its arguments.
-pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
+pub(crate) const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
 
 /// The maximum total argument bytes of commands in progress, excluding those that count against `max-in-flight`.
-pub const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
+pub(crate) const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
 
 /// The maximum number of changes that are still being replicated after their reply. Further ones are left to anti-entropy.
-pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
+pub(crate) const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 
 /// The maximum bytes of the changes that are still being replicated after their reply: see [`MAX_FAN_OUTS_BEHIND`].
-pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
+pub(crate) const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
 /// Most keys and elements that `SWAPDB` moves. It holds them in memory, and other commands wait for it.
-pub const MAX_SWAPPED_ROWS: usize = 250_000;
+pub(crate) const MAX_SWAPPED_ROWS: usize = 250_000;
 
 /// The maximum bytes of names and values that `SWAPDB` moves.
-pub const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
+pub(crate) const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
 
 /// The maximum number of concurrent values that a client's write may leave in one row. Merges between replicas are not limited.
-pub const MAX_SIBLINGS: usize = 100;
+pub(crate) const MAX_SIBLINGS: usize = 100;
 
 /// How long a client may take to read one part of a streamed reply. While the reply is open, the store retains data that was
 /// deleted since it began.
-pub const PART_TAKEN_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const PART_TAKEN_WITHIN: Duration = Duration::from_secs(60);

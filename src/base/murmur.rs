@@ -1,7 +1,7 @@
 //! The hash of Redis' HyperLogLogs and Bloom filters.
 
 /// MurmurHash64A.
-pub fn murmur64(data: &[u8], seed: u64) -> u64 {
+pub(crate) fn murmur64(data: &[u8], seed: u64) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
     const R: u32 = 47;
     let mut hash = seed ^ (data.len() as u64).wrapping_mul(M);

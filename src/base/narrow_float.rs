@@ -2,7 +2,7 @@
 
 /// A format, under the name that Redis' errors give it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FloatFormat {
+pub(crate) enum FloatFormat {
     /// IEEE 754 half precision.
     F16,
     /// The upper half of a single-precision number.
@@ -15,7 +15,7 @@ pub enum FloatFormat {
 
 impl FloatFormat {
     /// Rounds `value` to this format, and returns the shortest decimal that stands for the result. None if it overflows.
-    pub fn shortest(self, value: f64) -> Option<f64> {
+    pub(crate) fn shortest(self, value: f64) -> Option<f64> {
         let exact = self.round(value)?;
         match self {
             FloatFormat::F32 => (exact as f32).to_string().parse().ok(),
@@ -45,7 +45,7 @@ impl FloatFormat {
     }
 
     /// Converts a bit pattern of this format to `f64`.
-    pub fn decode(self, bits: u64) -> f64 {
+    pub(crate) fn decode(self, bits: u64) -> f64 {
         match self {
             FloatFormat::F16 => {
                 let fraction = (bits & 0x3ff) as f64;

@@ -37,7 +37,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 
 /// Parses an unsigned integer, allowing leading zeros. Redis' `string2ull`, used for stream ids, also accepts spaces and signs
 /// and wraps negative numbers; that accident is not imitated.
-pub fn parse_u64(text: &[u8]) -> Option<u64> {
+pub(crate) fn parse_u64(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         None
     } else {
@@ -91,7 +91,7 @@ fn decimal(text: &[u8], is_zero: bool) -> Option<f64> {
 
 /// Parses a range bound like plain `strtod`, as Redis does: empty text is 0, leading spaces are allowed, overflow gives infinity
 /// and underflow 0. Rejects NaN and trailing characters.
-pub fn parse_loose_f64(text: &[u8]) -> Option<f64> {
+pub(crate) fn parse_loose_f64(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
         return Some(0.0);
@@ -137,13 +137,13 @@ fn hexadecimal(mantissa: u128, exponent: i64) -> Option<f64> {
 
 /// A printed double: at most 32 bytes, on the stack.
 #[derive(Debug, Clone, Copy)]
-pub struct FloatText {
+pub(crate) struct FloatText {
     bytes: [u8; 32],
     len: usize,
 }
 
 impl FloatText {
-    pub fn as_bytes(&self) -> &[u8] {
+    pub(crate) fn as_bytes(&self) -> &[u8] {
         self.bytes.get(..self.len).unwrap_or_default()
     }
 
@@ -163,7 +163,7 @@ impl FloatText {
 /// A double as Redis 7.2 prints scores and RESP3 doubles, in both protocols: the fewest digits that read back as the
 /// same double; whole numbers up to 2⁶² in full; an exponent (`1e+100`, `1.5e-10`) only where it is shorter by much.
 /// (Redis' algorithm, Grisu2, misses the fewest digits for about one double in a thousand; that is not imitated.)
-pub fn format_f64(value: f64) -> FloatText {
+pub(crate) fn format_f64(value: f64) -> FloatText {
     let mut text = FloatText {
         bytes: [0; 32],
         len: 0,
@@ -263,7 +263,7 @@ fn place_point(digits: &[u8], scale: i32, text: &mut FloatText) {
 }
 
 /// A double in 17 significant digits, as C's `%.17g` prints it.
-pub fn format_17(value: f64) -> String {
+pub(crate) fn format_17(value: f64) -> String {
     if !value.is_finite() || value == 0.0 {
         return String::from_utf8_lossy(format_f64(value).as_bytes()).into_owned();
     }
@@ -281,7 +281,7 @@ pub fn format_17(value: f64) -> String {
 }
 
 /// Formats a double in Redis' human-readable style: 17 decimal places without trailing zeros, and never `-0`.
-pub fn format_17_places(value: f64) -> String {
+pub(crate) fn format_17_places(value: f64) -> String {
     let text = trimmed(&format!("{value:.17}"));
     if text == "-0" { "0".to_owned() } else { text }
 }
@@ -314,7 +314,7 @@ pub fn add_decimal(current: &[u8], increment: &[u8]) -> Result<Vec<u8>, FloatErr
 }
 
 /// Parses an extended-precision number by the rules of [`parse_f64`], with a wider range.
-pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
+pub(crate) fn parse_long_double(text: &[u8]) -> Option<Extended> {
     if text.len() > MAX_FLOAT_TEXT {
         None
     } else {
@@ -323,7 +323,7 @@ pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
 }
 
 /// Formats in Redis' human-readable style: 17 decimal places without trailing zeros, and never an exponent or `-0`.
-pub fn format_long_double(value: Extended) -> Vec<u8> {
+pub(crate) fn format_long_double(value: Extended) -> Vec<u8> {
     value.to_string().into_bytes()
 }
 

@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamSettings {
     /// How many entries an approximate trim removes at a time; 0 for no bound.
-    pub block: u64,
+    pub(crate) block: u64,
     /// The default deduplication window of a new stream.
-    pub window: IdempotencyWindow,
+    pub(crate) window: IdempotencyWindow,
 }
 
 /// How much a stream remembers of its idempotent producers.
@@ -20,8 +20,8 @@ pub struct IdempotencyWindow {
 }
 
 impl IdempotencyWindow {
-    pub const SECONDS: RangeInclusive<u64> = 1..=86_400;
-    pub const SIZES: RangeInclusive<u64> = 1..=10_000;
+    pub(crate) const SECONDS: RangeInclusive<u64> = 1..=86_400;
+    pub(crate) const SIZES: RangeInclusive<u64> = 1..=10_000;
 }
 
 impl Default for IdempotencyWindow {

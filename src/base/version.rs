@@ -10,16 +10,16 @@ pub fn announce_7_2() {
 }
 
 /// Whether commands that both versions have answer as in Redis 7.2.
-pub fn is_7_2() -> bool {
+pub(crate) fn is_7_2() -> bool {
     IS_7_2.load(Ordering::Relaxed)
 }
 
 /// The version as `INFO` shows it.
-pub fn redis_version() -> &'static str {
+pub(crate) fn redis_version() -> &'static str {
     if is_7_2() { "7.2.4" } else { "8.8.0" }
 }
 
 /// The version with one byte for each of its parts.
-pub fn redis_version_number() -> u32 {
+pub(crate) fn redis_version_number() -> u32 {
     if is_7_2() { 0x0007_0204 } else { 0x0008_0800 }
 }

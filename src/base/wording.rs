@@ -7,11 +7,11 @@ use std::fmt::Display;
 
 /// A message in which one `{}` may stand for a detail.
 #[derive(Debug, Clone, Copy)]
-pub struct Wording(pub &'static str);
+pub(crate) struct Wording(pub(crate) &'static str);
 
 impl Wording {
     /// Returns the message with `detail` substituted for its `{}`, if it has one.
-    pub fn with(self, detail: impl Display) -> String {
+    pub(crate) fn with(self, detail: impl Display) -> String {
         match self.0.split_once("{}") {
             Some((before, after)) => format!("{before}{detail}{after}"),
             None => self.0.to_owned(),
@@ -19,7 +19,7 @@ impl Wording {
     }
 
     /// If `text` matches this template, returns the part that matches `{}`; empty for a template without one.
-    pub fn detail_of(self, text: &str) -> Option<&str> {
+    pub(crate) fn detail_of(self, text: &str) -> Option<&str> {
         match self.0.split_once("{}") {
             Some((before, after)) => text.strip_prefix(before)?.strip_suffix(after),
             None => (text == self.0).then_some(""),

@@ -26,7 +26,7 @@ pub struct Version {
 
 impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
-    pub fn detached(&self) -> Version {
+    pub(crate) fn detached(&self) -> Version {
         let mut version = self.clone();
         if let Some(Text::Whole(bytes)) = version.payload.text_mut()
             && bytes.len() < 64 << 10
@@ -52,20 +52,20 @@ impl Version {
 }
 
 /// Encodes the number of versions, then each version.
-pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
+pub(crate) fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
     put_varint(out, versions.len() as u64);
     versions.iter().for_each(|version| version.put(out));
 }
 
 /// Returns the dot and the mutable data of each version that holds a value.
-pub fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut Text)> {
+pub(crate) fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut Text)> {
     versions
         .iter_mut()
         .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
 }
 
 /// Decodes the output of [`put_versions`].
-pub fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C> {
+fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C> {
     (0..reader.count()?)
         .map(|_| Version::read(reader))
         .collect()
@@ -111,9 +111,9 @@ pub struct RowAnswer {
     /// replica.
     pub change: RowChange,
     /// The requester's dots that this replica has not seen. The requester may send their versions.
-    pub unseen: SmallVec<[Dot; 2]>,
+    pub(crate) unseen: SmallVec<[Dot; 2]>,
     /// For a head row, the digest of the key's other rows. If the replicas' digests differ, those rows must be compared.
-    pub digest: u128,
+    pub(crate) digest: u128,
 }
 
 impl Cell {
@@ -127,7 +127,7 @@ impl Cell {
 
     /// Merges several replicas' copies of a row, each given with its replica's clock. A version is kept unless one of the
     /// replicas has seen it superseded.
-    pub fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
+    pub(crate) fn of_copies(copies: &[(&Cell, Known<'_>)]) -> Cell {
         let stays = |version: &&Version| {
             copies.iter().all(|(cell, known)| {
                 cell.shows(version.dot, *known) || !known.contains(version.dot)
@@ -148,7 +148,7 @@ impl Cell {
     }
 
     /// Prefetches the cell, which spans several CPU cache lines.
-    pub fn touch(&self) -> usize {
+    pub(crate) fn touch(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
         seen ^ usize::from(self.summary.is_some())
@@ -160,11 +160,11 @@ impl Cell {
     }
 
     /// Returns the counts and digests of the key's collections, if this is the key's head row.
-    pub fn summary(&self) -> Option<&KeySummary> {
+    pub(crate) fn summary(&self) -> Option<&KeySummary> {
         self.summary.as_deref()
     }
 
-    pub fn with_summary(&self, summary: KeySummary) -> Cell {
+    pub(crate) fn with_summary(&self, summary: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
             summary: None,
@@ -179,7 +179,7 @@ impl Cell {
     }
 
     /// Returns the range tombstones in this cell, with their dots.
-    pub fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
+    pub(crate) fn cleared(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
             .filter_map(|version| match &version.payload {
@@ -205,7 +205,7 @@ impl Cell {
     }
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.summary
             .as_ref()
             .is_some_and(|summary| summary.remembers)
@@ -224,27 +224,27 @@ impl Cell {
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
-    pub fn texts(&self) -> impl Iterator<Item = &Text> {
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &Text> {
         self.versions.iter().filter_map(|it| it.payload.text())
     }
 
-    pub fn texts_mut(&mut self) -> impl Iterator<Item = &mut Text> {
+    pub(crate) fn texts_mut(&mut self) -> impl Iterator<Item = &mut Text> {
         self.dots_and_texts_mut().map(|(_, text)| text)
     }
 
-    pub fn dots_and_texts_mut(&mut self) -> impl Iterator<Item = (Dot, &mut Text)> {
+    pub(crate) fn dots_and_texts_mut(&mut self) -> impl Iterator<Item = (Dot, &mut Text)> {
         texts_of(&mut self.versions)
     }
 
     /// Returns the data of version `dot`, if the cell has that version and it holds a value.
-    pub fn text_of(&self, dot: Dot) -> Option<&Text> {
+    pub(crate) fn text_of(&self, dot: Dot) -> Option<&Text> {
         let version = self.versions.iter().find(|version| version.dot == dot);
         version?.payload.text()
     }
 
     /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
-    pub fn has_large(&self) -> bool {
+    pub(crate) fn has_large(&self) -> bool {
         self.texts().any(|text| text.large().is_some())
     }
 
@@ -366,7 +366,7 @@ impl Cell {
     }
 
     /// Encodes the cell for storage, including the key summary.
-    pub fn put_stored(&self, out: &mut impl BufMut) {
+    pub(crate) fn put_stored(&self, out: &mut impl BufMut) {
         enforce!(
             self.dots().is_sorted_by(|a, b| a < b),
             "the dots of a row are not in ascending order"
@@ -378,7 +378,7 @@ impl Cell {
     }
 
     /// Decodes the output of [`Cell::put_stored`].
-    pub fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
+    pub(crate) fn read_stored(reader: &mut Reader) -> Decoded<Cell> {
         let mut cell = Cell::read(reader)?;
         if reader.remaining() > 0 {
             cell.summary = Some(Box::new(KeySummary::read(reader)?));
@@ -388,7 +388,7 @@ impl Cell {
 
     /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `keep` copies or shares the value's bytes.
     #[inline(always)]
-    pub fn read_plain(stored: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
+    pub(crate) fn read_plain(stored: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
         let (counter, rest) = split_varint(rest)?;
         let (stamp, rest) = rest.split_first_chunk()?;

@@ -100,7 +100,7 @@ impl Clock {
     }
 
     /// Returns whether this clock contains every dot of `other` that `actor` issued up to `counter`.
-    pub fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
+    pub(crate) fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
         let theirs = other
             .intervals(actor)
             .into_iter()
@@ -120,7 +120,7 @@ impl Clock {
     }
 
     /// Returns whether the clock contains any counter of `actor` in `first..=last`.
-    pub fn touches(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
+    pub(crate) fn touches(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
         first <= last
             && self
@@ -136,7 +136,7 @@ impl Clock {
     }
 
     /// Returns the total number of intervals, a measure of the clock's size.
-    pub fn len_intervals(&self) -> usize {
+    pub(crate) fn len_intervals(&self) -> usize {
         self.actors
             .iter()
             .map(|(_, intervals)| intervals.len())

@@ -101,7 +101,7 @@ pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
 }
 
 /// Returns the replaced counter sums that `version` records, if any.
-pub fn seen_in(version: &Version) -> Option<&Seen> {
+pub(crate) fn seen_in(version: &Version) -> Option<&Seen> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
         Payload::CounterTombstone(seen) => seen,
@@ -144,7 +144,7 @@ pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Opti
 }
 
 /// Returns the current sum and the already replaced sum of each share that contributes to the counter, in dot order.
-pub fn counted<'a>(
+pub(crate) fn counted<'a>(
     shares: impl Iterator<Item = &'a Version>,
     seen: &Seen,
 ) -> impl Iterator<Item = (i128, Option<i128>)> {

@@ -44,12 +44,12 @@ impl fmt::Display for Dot {
 }
 
 /// Encodes the number of dots, then each dot.
-pub fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
+pub(crate) fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
     put_varint(out, dots.len() as u64);
     dots.iter().for_each(|dot| dot.put(out));
 }
 
 /// Decodes the output of [`put_dots`].
-pub fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
+pub(crate) fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
     (0..reader.count()?).map(|_| Dot::read(reader)).collect()
 }

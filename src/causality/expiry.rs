@@ -40,13 +40,13 @@ impl Deadline {
 }
 
 /// A sentinel in `Expiry::generations` that makes the expiry apply to the whole key.
-pub const WHOLE: Dot = Dot {
+pub(crate) const WHOLE: Dot = Dot {
     actor: ActorId(0),
     counter: 0,
 };
 
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
-pub fn of_whole(row: &[Version]) -> Deadline {
+pub(crate) fn of_whole(row: &[Version]) -> Deadline {
     let binds =
         |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE);
     expiries(row)

@@ -14,7 +14,7 @@ impl Stamp {
     }
 
     /// Returns the last stamp in millisecond `ms`.
-    pub fn last_in(ms: u64) -> Stamp {
+    pub(crate) fn last_in(ms: u64) -> Stamp {
         Stamp(ms << 16 | 0xffff)
     }
 
@@ -41,7 +41,7 @@ pub struct Moment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
-    pub ahead_ms: u64,
+    pub(crate) ahead_ms: u64,
 }
 
 /// A node's hybrid logical clock. Concurrent threads receive distinct stamps.
@@ -50,7 +50,7 @@ pub struct Hlc(AtomicU64);
 
 impl Hlc {
     /// Creates a clock whose stamps are all greater than `high_water`, which was persisted before the restart.
-    pub fn starting_after(high_water: Stamp) -> Self {
+    fn starting_after(high_water: Stamp) -> Self {
         Hlc(AtomicU64::new(high_water.0))
     }
 

@@ -24,9 +24,9 @@ pub struct KeySummary {
     /// The dots of versions that a range tombstone deleted but that may not be purged yet.
     pub hidden: Option<Clock>,
     /// Whether this replica keeps records of other actors' counter sums from a deleted collection.
-    pub remembers: bool,
+    pub(crate) remembers: bool,
     /// Identifies the region's range tombstone at the time this summary was computed; 0 if there was none.
-    pub under: u64,
+    pub(crate) under: u64,
 }
 
 /// Statistics for a key's rows of one data type. Excludes rows hidden by a range tombstone, and includes expired rows.
@@ -38,29 +38,29 @@ pub struct KindSummary {
     /// The number of elements, ignoring expiry.
     pub count: u64,
     /// The number of metadata rows, such as a stream's consumer groups.
-    pub side: u64,
+    pub(crate) side: u64,
     /// The number of rows that hold counter increments or records of replaced ones.
-    pub shares: u64,
+    pub(crate) shares: u64,
     /// The number of elements that have their own expiry time.
-    pub ending: u64,
+    pub(crate) ending: u64,
     /// A lower bound on the elements' expiry times, in milliseconds since the epoch.
-    pub next_end: u64,
+    pub(crate) next_end: u64,
     /// No version was written after this time, in milliseconds since the epoch.
-    pub latest: u64,
+    pub(crate) latest: u64,
     /// The XOR of the hashes of all rows.
-    pub digest: u128,
+    pub(crate) digest: u128,
     /// For each actor, an upper bound on the dot counters in these rows.
-    pub highest: SmallVec<[(ActorId, u64); 1]>,
+    pub(crate) highest: SmallVec<[(ActorId, u64); 1]>,
     /// For a non-empty list, bounds on the positions of its elements.
-    pub bounds: Option<Arc<Bounds>>,
+    pub(crate) bounds: Option<Arc<Bounds>>,
 }
 
 /// Inclusive, possibly loose bounds on the positions of a list's elements. They let a pop find the head or tail without scanning
 /// deleted rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Bounds {
-    pub first: Bytes,
-    pub last: Bytes,
+pub(crate) struct Bounds {
+    pub(crate) first: Bytes,
+    pub(crate) last: Bytes,
 }
 
 /// Flag bits in the header of an encoded summary.
@@ -73,7 +73,7 @@ impl KeySummary {
     }
 
     /// Returns the summary of `kind`, creating it if necessary.
-    pub fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
+    pub(crate) fn part_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self
             .parts
             .iter()
@@ -153,13 +153,13 @@ impl KindSummary {
     /// Returns whether the rows may hold increments by an actor other than `actor`, or by `actor` before it lost its data at dot
     /// counter `forgot`. A deletion must record those, or a late update would restore the deleted sum. Any `forgot > 0` counts,
     /// because the summary does not show when a share began.
-    pub fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
+    pub(crate) fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
         self.shares > 0
             && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
     }
 
     /// Returns whether the collection exists, ignoring expiry.
-    pub fn is_there(&self) -> bool {
+    pub(crate) fn is_there(&self) -> bool {
         self.count > 0 || self.side > 0
     }
 
@@ -198,7 +198,7 @@ impl KindSummary {
     }
 
     /// Returns whether the range tombstone `clear` covers every version that these rows can hold, given the region's `clock`.
-    pub fn lies_within(&self, clear: &Clock, clock: &Clock) -> bool {
+    pub(crate) fn lies_within(&self, clear: &Clock, clock: &Clock) -> bool {
         self.highest
             .iter()
             .all(|(actor, highest)| clear.covers_until(clock, *actor, *highest))

@@ -11,24 +11,25 @@
 //!
 //! The rules that comments cite by number and name are in `docs/causality.md`.
 
-pub mod cell;
+pub(crate) mod cell;
 pub mod clock;
 pub mod context;
 pub mod counter;
-pub mod dot;
+pub(crate) mod dot;
 pub mod expiry;
-pub mod hlc;
-pub mod key_summary;
-pub mod payload;
-pub mod position;
+pub(crate) mod hlc;
+pub(crate) mod key_summary;
+pub(crate) mod payload;
+pub(crate) mod position;
 pub mod score;
-pub mod text;
+pub(crate) mod text;
 
-pub use cell::{Cell, RowAnswer, RowChange, Version};
+pub(crate) use cell::RowAnswer;
+pub use cell::{Cell, RowChange, Version};
 pub use clock::{Clock, Known};
 pub use dot::Dot;
 pub use hlc::{Hlc, Moment, Stamp};
-pub use key_summary::{KeySummary, KindSummary};
+pub(crate) use key_summary::{KeySummary, KindSummary};
 pub use payload::{CounterShare, Expiry, Payload, Value};
-pub use position::Position;
-pub use text::Text;
+pub(crate) use position::Position;
+pub(crate) use text::Text;

@@ -39,7 +39,7 @@ impl Payload {
         }
     }
 
-    pub fn text_mut(&mut self) -> Option<&mut Text> {
+    pub(crate) fn text_mut(&mut self) -> Option<&mut Text> {
         match self {
             Payload::Value(value) => Some(&mut value.data),
             _ => None,
@@ -47,11 +47,11 @@ impl Payload {
     }
 
     /// Returns the approximate size of the value's data ([`Text::weight`]), or 0 for other payloads.
-    pub fn data_len(&self) -> usize {
+    pub(crate) fn data_len(&self) -> usize {
         self.text().map_or(0, Text::weight)
     }
 
-    pub fn is_tombstone(&self) -> bool {
+    pub(crate) fn is_tombstone(&self) -> bool {
         matches!(
             self,
             Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
@@ -273,11 +273,11 @@ pub(crate) mod tests {
     use super::*;
     use crate::base::id::ActorId;
 
-    pub fn any_dot() -> impl Strategy<Value = Dot> {
+    pub(crate) fn any_dot() -> impl Strategy<Value = Dot> {
         (0u64..4, 1u64..50).prop_map(|(actor, counter)| Dot::new(ActorId(actor), counter))
     }
 
-    pub fn any_payload() -> impl Strategy<Value = Payload> {
+    pub(crate) fn any_payload() -> impl Strategy<Value = Payload> {
         let seen = || {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
                 let mut seen = Seen::default();

@@ -16,7 +16,7 @@ use crate::base::id::ActorId;
 
 /// The position of a list element: a path of steps that sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position(SmallVec<[Step; 1]>);
+pub(crate) struct Position(SmallVec<[Step; 1]>);
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ const FAR: i64 = 1 << 62;
 
 impl Position {
     /// Returns a position between `left` and `right` for an element written with `dot`. `None` stands for that end of the list.
-    pub fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
+    pub(crate) fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
         match (left, right) {
             (None, None) => Position::default().below(dot),
             (Some(left), None) => left
@@ -116,7 +116,7 @@ impl Position {
     }
 
     /// Encodes the position so that byte order equals list order.
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.0.len() * 16);
         for step in &self.0 {
             put_sorted(&mut out, step.place);
@@ -127,7 +127,7 @@ impl Position {
     }
 
     /// Decodes the output of [`Position::encode`]. Returns `None` for invalid bytes.
-    pub fn decode(mut raw: &[u8]) -> Option<Position> {
+    pub(crate) fn decode(mut raw: &[u8]) -> Option<Position> {
         let mut steps = SmallVec::new();
         while !raw.is_empty() {
             let place = take_sorted(&mut raw)?;

@@ -17,13 +17,13 @@ use super::dot::Dot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScoreReached {
     /// The bits of the `f64` score.
-    pub score: u64,
+    pub(crate) score: u64,
     /// The hash of the row's other dots at the time of the increment: see [`beside`].
-    pub beside: u64,
+    pub(crate) beside: u64,
 }
 
 /// Hashes the dots of the row's versions other than `own`.
-pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
+pub(crate) fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
         .iter()
@@ -37,7 +37,7 @@ pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
 }
 
 /// Computes a member's score from its versions. `base` is the winning ZADD value, if any.
-pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
+pub(crate) fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     let mut shares = row
         .iter()
         .filter_map(|version| Some((version.dot, share_of(version)?.1.reached?)))
@@ -58,7 +58,7 @@ pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
 
 /// Adds two scores where no error can be returned. Opposite infinities give 0, as in Redis' unions
 /// of sorted sets.
-pub fn add(score: f64, more: f64) -> f64 {
+pub(crate) fn add(score: f64, more: f64) -> f64 {
     let sum = score + more;
     if sum.is_nan() { 0.0 } else { sum }
 }

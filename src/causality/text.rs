@@ -73,22 +73,22 @@ pub struct Paged {
     pub id: u64,
     pub len: usize,
     /// Whether any of the value may be stored in page rows.
-    pub has_pages: bool,
+    pub(crate) has_pages: bool,
     /// Whether any of the value may be stored in sector rows, which hold small writes.
-    pub has_sectors: bool,
+    pub(crate) has_sectors: bool,
     /// Whether every byte was written, so that a gap means corruption and not zeros. Version 0.2 ignores and resets this flag.
-    pub is_dense: bool,
+    pub(crate) is_dense: bool,
     /// The ranges that are stored in blob files, sorted by offset.
-    pub extents: Vec<Extent>,
+    pub(crate) extents: Vec<Extent>,
 }
 
 /// A byte range of a large value that is stored as one blob file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extent {
+pub(crate) struct Extent {
     /// The offset within the value.
-    pub offset: usize,
-    pub len: usize,
-    pub blob: u64,
+    pub(crate) offset: usize,
+    pub(crate) len: usize,
+    pub(crate) blob: u64,
 }
 
 /// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
@@ -163,7 +163,7 @@ impl Text {
         }
     }
 
-    pub fn paged(&self) -> Option<&Paged> {
+    pub(crate) fn paged(&self) -> Option<&Paged> {
         match self.large()? {
             LargeText::Paged(paged) => Some(paged),
             _ => None,
@@ -171,11 +171,11 @@ impl Text {
     }
 
     /// Returns whether [`Text::read`] can read the value: it is inline or opened for reading.
-    pub fn is_at_hand(&self) -> bool {
+    pub(crate) fn is_at_hand(&self) -> bool {
         matches!(self.large(), None | Some(LargeText::Open(_)))
     }
 
-    pub fn patch(&self) -> Option<&Patch> {
+    pub(crate) fn patch(&self) -> Option<&Patch> {
         match self.large()? {
             LargeText::Patch(patch) => Some(patch),
             _ => None,
@@ -212,7 +212,7 @@ impl Text {
     }
 
     /// Replaces each [piece](Text::pieces) for which `other` returns a new representation.
-    pub fn replace_pieces<E>(
+    pub(crate) fn replace_pieces<E>(
         &mut self,
         other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
     ) -> Result<(), E> {
@@ -347,7 +347,7 @@ impl Edited {
     }
 
     /// Returns the writes that overlap `range`, sorted by offset.
-    pub fn writes_in(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Bytes)> {
+    pub(crate) fn writes_in(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Bytes)> {
         let before = self.writes.range(..range.start).next_back();
         let before = before.filter(|(at, bytes)| *at + bytes.len() > range.start);
         before
@@ -357,7 +357,7 @@ impl Edited {
     }
 
     /// Converts the writes to a patch for other replicas.
-    pub fn to_patch(&self) -> Patch {
+    pub(crate) fn to_patch(&self) -> Patch {
         let write = |(at, bytes): (&usize, &Bytes)| (*at, bytes.clone().into());
         Patch {
             base: self.base.as_ref().map(|(dot, _)| *dot),
@@ -368,7 +368,7 @@ impl Edited {
 }
 
 /// Copies the overlapping part of the write `(offset, bytes)` into `out`, which holds the value's bytes from `start` on.
-pub fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
+pub(crate) fn lay_over(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
     let (from, to) = (
         start.max(offset),
         (start + out.len()).min(offset + bytes.len()),

@@ -13,14 +13,15 @@ use super::survey::{Entrance, Own};
 use crate::commands::core::session::DEFAULT_USER;
 use crate::resp::Reply;
 use crate::resp::client_side::{read_reply, write_command};
-pub use crate::resp::parts::{field, int, items, text};
+pub use crate::resp::parts::{field, items};
+pub(crate) use crate::resp::parts::{int, text};
 
-pub const BUFFER: usize = 64 << 10;
+pub(crate) const BUFFER: usize = 64 << 10;
 /// The maximum length of a string in a reply to a subcommand.
 const MAX_BYTES: usize = 64 << 20;
 
 /// The error kind for a node that is still starting.
-pub const STARTING: ErrorKind = ErrorKind::ResourceBusy;
+pub(crate) const STARTING: ErrorKind = ErrorKind::ResourceBusy;
 
 /// A socket, with TLS or without.
 pub trait Duplex: Read + Write + Send {}
@@ -95,7 +96,7 @@ impl Connection {
         }
     }
 
-    pub fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
+    pub(crate) fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
         let (read, write) = (Some(read), Some(write));
         match &self.socket {
             Socket::Tcp(it) => it.set_read_timeout(read).and(it.set_write_timeout(write)),
@@ -126,7 +127,7 @@ impl Connection {
 }
 
 /// Adds advice to the error for a connection that the node closed at the first request.
-pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
+pub(crate) fn hung_up(entrance: &Entrance, error: Error) -> Error {
     let advice = match entrance.tls {
         Some(_) => {
             "the node closed the connection; check that this is its tls-port, and whether it requires --cert FILE --key FILE"
@@ -142,7 +143,7 @@ pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
 }
 
 /// Gives a read timeout a descriptive message. Other errors are returned unchanged.
-pub fn silent_for(timeout: Duration, error: Error) -> Error {
+pub(crate) fn silent_for(timeout: Duration, error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
         return error;
     }
@@ -154,14 +155,14 @@ pub fn silent_for(timeout: Duration, error: Error) -> Error {
 }
 
 /// A logged-in connection to a node.
-pub struct NodeClient {
+pub(crate) struct NodeClient {
     connection: Connection,
     timeout: Duration,
 }
 
 impl NodeClient {
     /// Connects and logs in. `timeout` applies to each socket operation.
-    pub fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
+    pub(crate) fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
         let mut client = NodeClient {
             connection: Connection {
                 longest: MAX_BYTES,
@@ -185,7 +186,7 @@ impl NodeClient {
     }
 
     /// Sends a command and returns its reply. An error reply becomes an `Err`.
-    pub fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
+    pub(crate) fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
         let said = match self.exchange(words)? {
             Reply::Error(said) => String::from_utf8_lossy(&said).into_owned(),
             reply => return Ok(reply),
@@ -213,7 +214,7 @@ impl NodeClient {
     }
 
     /// Sends `SYNC`. Returns the reply, and the connection, on which the snapshot follows.
-    pub fn sync(mut self) -> io::Result<(Reply, impl BufRead)> {
+    pub(crate) fn sync(mut self) -> io::Result<(Reply, impl BufRead)> {
         self.connection.send(&[["SYNC"]])?;
         // The node sends line feeds while it prepares the snapshot.
         while self.connection.input.fill_buf()?.starts_with(b"\n") {

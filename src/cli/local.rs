@@ -42,7 +42,7 @@ const PLANNED: [&str; 7] = [
     "dir",
 ];
 /// The maximum size of a local cluster.
-pub const MOST_NODES: u16 = 32;
+pub(crate) const MOST_NODES: u16 = 32;
 
 /// The nodes to run.
 #[derive(Clone, Debug)]

@@ -14,13 +14,13 @@ mod help;
 pub mod import;
 pub mod local;
 mod mistakes;
-pub mod orders;
+pub(crate) mod orders;
 pub mod output;
 pub mod ping;
 mod scrub;
 pub mod secrets;
 pub mod survey;
-pub mod top;
+pub(crate) mod top;
 mod url;
 
 use std::ffi::{OsStr, OsString};

@@ -12,6 +12,6 @@ pub fn eprint_line(line: impl Display) {
 }
 
 /// Writes to the standard error without ending the line.
-pub fn eprint(text: impl Display) {
+pub(crate) fn eprint(text: impl Display) {
     let _ = write!(stderr(), "{text}");
 }

@@ -11,7 +11,7 @@ use super::output::eprint_line;
 use crate::config::{HIDDEN_PREFIX, find};
 
 /// Returns the arguments with a placeholder for each secret, and the environment variables that hold the secrets.
-pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
+pub(crate) fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
     let is_secret = |flag: &str| {
         matches!(flag, "-a" | "--pass")
             || flag

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::peer::Objection;
 use crate::resp::Reply;
 use crate::server::observe::survey::NoReport;
-pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
+pub(crate) use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
 
 /// Settings that `doctor` compares.
@@ -59,7 +59,7 @@ impl Entrance {
     }
 
     /// Replaces the address with the path of a Unix socket.
-    pub fn use_socket(&mut self, path: &Path) {
+    pub(crate) fn use_socket(&mut self, path: &Path) {
         self.address = Path::new(".").join(path).display().to_string();
     }
 
@@ -85,7 +85,7 @@ impl Survey {
     ///
     /// # Errors
     /// Fails if the node at `entrance` does not respond.
-    pub async fn make(entrance: &Entrance) -> io::Result<Survey> {
+    pub(crate) async fn make(entrance: &Entrance) -> io::Result<Survey> {
         let at = Instant::now();
         let first = entrance.clone();
         let (members, own) = spawn_blocking(move || {

@@ -62,28 +62,31 @@ pub struct LayoutChange {
 }
 
 /// The members that take part in a layout change.
-pub struct Present {
+pub(crate) struct Present {
     /// The incarnation of each member.
-    pub incarnations: BTreeMap<NodeId, u64>,
+    pub(crate) incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
-    pub removed: u64,
+    pub(crate) removed: u64,
 }
 
 /// A layout change, adjusted for members that were removed since it was proposed.
 pub struct Course {
     /// The layout that is being replaced.
-    pub settled: Arc<Layout>,
+    pub(crate) settled: Arc<Layout>,
     /// The effective target layout: [`LayoutChange::next`], with [`crate::ring::replacements`] for regions whose owners were all
     /// removed.
     pub next: Arc<Layout>,
     /// The partitions whose owners change.
     pub changing: Vec<Partition>,
-    pub present: Present,
+    pub(crate) present: Present,
 }
 
 impl Course {
     /// Returns the changing partitions that have not switched to their new owners yet.
-    pub fn left<'a>(&'a self, change: &'a LayoutChange) -> impl Iterator<Item = Partition> + 'a {
+    pub(crate) fn left<'a>(
+        &'a self,
+        change: &'a LayoutChange,
+    ) -> impl Iterator<Item = Partition> + 'a {
         self.changing
             .iter()
             .copied()
@@ -123,7 +126,7 @@ impl LayoutChange {
     }
 
     /// Returns the members that have not reached `step`, or do not know of all member removals.
-    pub fn behind<'a>(
+    pub(crate) fn behind<'a>(
         &'a self,
         step: LayoutStep,
         present: &'a Present,
@@ -162,7 +165,7 @@ impl LayoutChange {
 
     /// Returns whether an owner has fully copied a partition. Reports from earlier incarnations are ignored, since the disk may
     /// have been replaced.
-    pub fn is_held(&self, owner: NodeId, partition: Partition, present: &Present) -> bool {
+    pub(crate) fn is_held(&self, owner: NodeId, partition: Partition, present: &Present) -> bool {
         let held = self
             .holds
             .get(&owner)
@@ -171,7 +174,7 @@ impl LayoutChange {
     }
 
     /// Switches every partition that its new owners have copied over to them. Returns whether any was switched.
-    pub fn flip(&mut self, course: &Course) -> bool {
+    pub(crate) fn flip(&mut self, course: &Course) -> bool {
         let present = &course.present;
         let ready = |partition: &Partition| {
             let owners = course.next.owners(*partition).iter();

@@ -81,7 +81,7 @@ impl Health {
 
 /// An error which suggests, but does not prove, that a peer is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub(crate) enum Doubt {
     /// A call was not answered, or the link broke.
     Unanswered,
     /// A call could not be sent.
@@ -121,17 +121,17 @@ impl Verdict {
 pub struct Opinion {
     pub verdict: Verdict,
     /// The suspicion level: -log10 of the probability of the peer's silence, at most 99.
-    pub phi: f64,
+    pub(crate) phi: f64,
     /// The time since the peer's last reply; `None` if it never replied or refuses connections.
-    pub silence: Option<Duration>,
+    pub(crate) silence: Option<Duration>,
     /// The health that the peer last reported.
-    pub health: Health,
+    pub(crate) health: Health,
     /// How far the peer's clock is ahead of this node's; `None` if the peer never replied.
-    pub ahead_ms: Option<i64>,
+    pub(crate) ahead_ms: Option<i64>,
     /// The nodes that reported that they can reach the peer.
-    pub reached_by: Vec<NodeId>,
+    pub(crate) reached_by: Vec<NodeId>,
     /// The nodes that reported that they cannot reach the peer.
-    pub missed_by: Vec<NodeId>,
+    pub(crate) missed_by: Vec<NodeId>,
 }
 
 /// The failure detector's state for one peer.
@@ -168,7 +168,7 @@ struct Peer {
 
 /// Tracks the liveness of all peers.
 #[derive(Debug)]
-pub struct Detector {
+pub(crate) struct Detector {
     /// The longest silence before a peer is considered down.
     timeout: Duration,
     peers: BTreeMap<NodeId, Peer>,
@@ -176,7 +176,7 @@ pub struct Detector {
 
 impl Detector {
     /// Creates a detector that considers a peer down after at most `timeout` of silence.
-    pub fn new(timeout: Duration) -> Detector {
+    pub(crate) fn new(timeout: Duration) -> Detector {
         Detector {
             timeout,
             peers: BTreeMap::new(),
@@ -184,23 +184,23 @@ impl Detector {
     }
 
     /// Records a reply from `node` and the health that it reported.
-    pub fn answered(&mut self, node: NodeId, now: Duration, health: Health) {
+    pub(crate) fn answered(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
         self.peer(node).health = health;
     }
 
     /// Records the clock offset of `node`. Returns the previous offset.
-    pub fn compared(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
+    pub(crate) fn compared(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
         self.peer(node).ahead_ms.replace(ahead_ms)
     }
 
     /// Returns the last measured clock offset of `node`.
-    pub fn ahead_ms(&self, node: NodeId) -> Option<i64> {
+    pub(crate) fn ahead_ms(&self, node: NodeId) -> Option<i64> {
         self.peers.get(&node).and_then(|peer| peer.ahead_ms)
     }
 
     /// Records that `node` replied to any request at `now`.
-    pub fn note_response(&mut self, node: NodeId, now: Duration) {
+    pub(crate) fn note_response(&mut self, node: NodeId, now: Duration) {
         let timeout = self.timeout;
         let peer = self.peer(node);
         let interval = peer
@@ -221,19 +221,19 @@ impl Detector {
     }
 
     /// Resets the health of `node` after it has restarted.
-    pub fn began(&mut self, node: NodeId) {
+    pub(crate) fn began(&mut self, node: NodeId) {
         self.peer(node).health = Health::default();
     }
 
     /// Records which members `node` reported as unreachable. `misses` is `None` if its member list differs from this node's.
-    pub fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
+    pub(crate) fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
 
     /// Returns a live node among `others` that recently reported reaching `node`. Relaying through it lets all nodes keep the
     /// same coordinator when only one link is broken. If `node` refused a connection it has probably stopped, so reports count
     /// only once their senders have had time to notice.
-    pub fn way_to(
+    pub(crate) fn way_to(
         &self,
         node: NodeId,
         now: Duration,
@@ -250,13 +250,13 @@ impl Detector {
     }
 
     /// Makes a ping to every peer due at once, to spread a state change.
-    pub fn hurry(&mut self) {
+    pub(crate) fn hurry(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
     /// Records a ping from `node`; `sees_me` is whether it considers this node live. This does not make `node` live, since it may
     /// be unreachable from here.
-    pub fn asked(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
+    pub(crate) fn asked(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
         let peer = self.peer(node);
         if sees_me {
             peer.asked = Some(now);
@@ -267,17 +267,17 @@ impl Detector {
     }
 
     /// Returns whether `node` reported within the timeout that it considers this node live.
-    pub fn has_asked(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn has_asked(&self, node: NodeId, now: Duration) -> bool {
         self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
     }
 
     /// The last moment at which [`Detector::has_asked`] holds, unless `node` pings again.
-    pub fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
 
     /// Returns whether `node` reported after `since` that it considers this node live.
-    pub fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
+    pub(crate) fn has_asked_since(&self, node: NodeId, since: Duration) -> bool {
         self.peers
             .get(&node)
             .and_then(|peer| peer.asked)
@@ -287,7 +287,7 @@ impl Detector {
     /// Records a failed call to `node`.
     ///
     /// Returns whether this is the first failure since the last reply from `node`.
-    pub fn doubted(&mut self, node: NodeId, now: Duration, doubt: Doubt) -> bool {
+    pub(crate) fn doubted(&mut self, node: NodeId, now: Duration, doubt: Doubt) -> bool {
         let again = self.period();
         let peer = self.peer(node);
         // An unsent call is not a completed attempt: the link may still be connecting.
@@ -304,19 +304,19 @@ impl Detector {
     }
 
     /// Marks `node` as down at once, because it refused a connection or is unreachable.
-    pub fn refused(&mut self, node: NodeId, now: Duration) {
+    pub(crate) fn refused(&mut self, node: NodeId, now: Duration) {
         let peer = self.peer(node);
         (peer.at, peer.tried) = (None, true);
         peer.refused.get_or_insert(now);
     }
 
     /// Returns whether the liveness of `node` is still undetermined after startup. `now` is the age of this detector.
-    pub fn is_unknown(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn is_unknown(&self, node: NodeId, now: Duration) -> bool {
         now < self.timeout && !self.peers.get(&node).is_some_and(|peer| peer.tried)
     }
 
     /// Records the report of `witness` on how long ago `node` last replied to it, if ever.
-    pub fn testified(
+    pub(crate) fn testified(
         &mut self,
         node: NodeId,
         witness: NodeId,
@@ -328,7 +328,7 @@ impl Detector {
     }
 
     /// Returns the nodes to ping at `now`, and the time until the next ping is due.
-    pub fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
+    pub(crate) fn due(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
         let mut due = Vec::new();
         let mut wait = self.period();
         for node in nodes {
@@ -351,7 +351,7 @@ impl Detector {
     }
 
     /// Returns the down or suspect nodes that are due for an indirect probe through other peers.
-    pub fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
+    pub(crate) fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
         let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
@@ -368,20 +368,20 @@ impl Detector {
         due
     }
 
-    pub fn is_live(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn is_live(&self, node: NodeId, now: Duration) -> bool {
         self.silence(node, now)
             .is_some_and(|silence| silence <= self.timeout)
             && self.phi(node, now) < AWAY
     }
 
     /// Returns whether `node` is still considered live but has a failed call or an overdue reply.
-    pub fn is_suspect(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn is_suspect(&self, node: NodeId, now: Duration) -> bool {
         let doubted = self.peers.get(&node).is_some_and(|peer| peer.doubted);
         self.is_live(node, now) && (doubted || self.phi(node, now) >= SUSPECT)
     }
 
     /// Returns the time since `node` last replied; `None` if it never did or is known to be down.
-    pub fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
+    pub(crate) fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
         self.peers
             .get(&node)
             .and_then(|peer| peer.at)
@@ -389,7 +389,7 @@ impl Detector {
     }
 
     /// Returns -log10 of the probability that a live `node` stays silent this long.
-    pub fn phi(&self, node: NodeId, now: Duration) -> f64 {
+    pub(crate) fn phi(&self, node: NodeId, now: Duration) -> f64 {
         let (Some(peer), Some(silence)) = (self.peers.get(&node), self.silence(node, now)) else {
             return MOST;
         };
@@ -398,7 +398,7 @@ impl Detector {
     }
 
     /// Returns the health that `node` last reported.
-    pub fn health(&self, node: NodeId) -> Health {
+    pub(crate) fn health(&self, node: NodeId) -> Health {
         self.peers
             .get(&node)
             .map(|peer| peer.health)
@@ -406,7 +406,7 @@ impl Detector {
     }
 
     /// Returns the status of `node`, with the evidence for it.
-    pub fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
+    pub(crate) fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
         let fresh =
             |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
         let testimony = self
@@ -452,7 +452,7 @@ impl Detector {
     }
 
     /// Drops the state of a node that has left the cluster.
-    pub fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    pub fn new(ring: &Ring, nodes: &BTreeMap<NodeId, Standing>) -> Succession {
+    pub(crate) fn new(ring: &Ring, nodes: &BTreeMap<NodeId, Standing>) -> Succession {
         let keeps_ring_order = |Standing { member, .. }: &Standing| {
             member.features & (STEPS | SPREADS_COORDINATORS) != STEPS || member.cluster_port > 0
         };
@@ -36,7 +36,7 @@ impl Succession {
 
     /// Returns the owners in the order in which they become coordinator. All members form a circle by rank, and the order starts
     /// at the owner after the widest gap, so no member is favoured.
-    pub fn of(&self, owners: &[NodeId]) -> Owners {
+    pub(crate) fn of(&self, owners: &[NodeId]) -> Owners {
         let mut owners = Owners::from_slice(owners);
         let (count, members) = (owners.len(), self.ranks.len());
         if members > 0 {

@@ -275,7 +275,7 @@ impl Membership {
     }
 
     /// Returns whether the layout is still computed from the member set.
-    pub fn is_founding(&self) -> bool {
+    pub(crate) fn is_founding(&self) -> bool {
         self.layouts.settled.is_none()
     }
 
@@ -323,7 +323,7 @@ impl Membership {
     }
 
     /// Returns the members that take part in layout changes.
-    pub fn taking_part(&self) -> Present {
+    pub(crate) fn taking_part(&self) -> Present {
         let incarnations: BTreeMap<NodeId, u64> = self
             .present()
             .map(|member| (member.id, member.incarnation))
@@ -366,7 +366,7 @@ impl Membership {
     }
 
     /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
-    pub fn is_joint(&self) -> bool {
+    pub(crate) fn is_joint(&self) -> bool {
         self.course().is_some_and(|(change, course)| {
             change
                 .behind(LayoutStep::Joint, &course.present)
@@ -416,7 +416,7 @@ impl Membership {
     }
 
     /// Stages a member's departure: it hands off its data and leaves the cluster.
-    pub fn stage_departure(&mut self, id: NodeId) {
+    pub(crate) fn stage_departure(&mut self, id: NodeId) {
         self.decide(id, None, true);
     }
 
@@ -438,7 +438,7 @@ impl Membership {
     }
 
     /// Returns a member's state, taking a requested departure into account.
-    pub fn state_of(&self, member: &Member) -> MemberState {
+    pub(crate) fn state_of(&self, member: &Member) -> MemberState {
         let leaves = self
             .layouts
             .edits
@@ -462,7 +462,7 @@ impl Membership {
     }
 
     /// Stages a replication factor for one database; `None` removes the override.
-    pub fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
+    pub(crate) fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
         let decision = self
             .layouts
             .own_replicas
@@ -505,13 +505,13 @@ impl Membership {
     }
 
     /// Returns the partitions whose owners are changing.
-    pub fn changing(&self) -> Vec<Partition> {
+    pub(crate) fn changing(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
     /// Returns the changing partitions that have not switched to their new owners yet.
-    pub fn left(&self) -> Vec<Partition> {
+    pub(crate) fn left(&self) -> Vec<Partition> {
         self.course()
             .map_or(Vec::new(), |(change, course)| course.left(change).collect())
     }
@@ -535,14 +535,14 @@ impl Membership {
     }
 
     /// Returns the staged replication factor, or else the current one.
-    pub fn staged_replicas(&self) -> u8 {
+    pub(crate) fn staged_replicas(&self) -> u8 {
         self.layouts
             .replicas
             .map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
     }
 
     /// Returns a database's staged replication factor, or else its current one; `None` if it uses the cluster's.
-    pub fn staged_replicas_of(&self, db: Db) -> Option<u8> {
+    pub(crate) fn staged_replicas_of(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
             None => self.latest().replicas().own().get(&db).copied(),
@@ -550,7 +550,7 @@ impl Membership {
     }
 
     /// Returns whether a placement change was ever requested for a member.
-    pub fn has_staged_edit(&self, id: NodeId) -> bool {
+    pub(crate) fn has_staged_edit(&self, id: NodeId) -> bool {
         self.layouts.edits.contains_key(&id)
     }
 
@@ -564,7 +564,7 @@ impl Membership {
     }
 
     /// Returns a member's staged placement, or else its current one.
-    pub fn staged_place(&self, id: NodeId) -> Option<Placement> {
+    pub(crate) fn staged_place(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.edits.get(&id) {
             Some(edit) => edit.place.clone(),
             None => self.place_of(id),
@@ -599,7 +599,7 @@ impl Membership {
     }
 
     /// Plans the layout that results from applying the given staged changes to the latest layout. Removed members are excluded.
-    pub fn planned(&self, edits: &[Subject]) -> Layout {
+    pub(crate) fn planned(&self, edits: &[Subject]) -> Layout {
         let latest = self.latest();
         let member = |member: &Member| {
             let place = if edits.contains(&Subject::Member(member.id)) {
@@ -652,7 +652,7 @@ impl Membership {
     }
 
     /// Discards the staged changes. Removed members stay removed.
-    pub fn revert(&mut self) {
+    pub(crate) fn revert(&mut self) {
         for subject in self.staged() {
             match subject {
                 Subject::Member(id) => self.stage_edit(id, self.place_of(id)),

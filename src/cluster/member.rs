@@ -43,39 +43,39 @@ pub const OUTCOMES: u64 = 1 << 13;
 pub const IDENTITY: u64 = 1 << 14;
 
 /// The node understands [`crate::peer::Response::Cleared`].
-pub const CLEAR_DOTS: u64 = 1 << 15;
+pub(crate) const CLEAR_DOTS: u64 = 1 << 15;
 
 /// The node answers [`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog).
-pub const BACKUP_CATALOG: u64 = 1 << 17;
+pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
 
 /// The node evicts keys, and answers [`Fill`](crate::peer::ClusterRequest::Fill).
-pub const EVICTION: u64 = 1 << 25;
+pub(crate) const EVICTION: u64 = 1 << 25;
 
 /// The node reads backups that are compressed and include ACL users.
-pub const BACKUP_FORMAT_2: u64 = 1 << 23;
+pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;
 
 /// The node stores JSON documents and Bloom filters.
-pub const MODULE_TYPES: u64 = 1 << 24;
+pub(crate) const MODULE_TYPES: u64 = 1 << 24;
 
 /// The node answers [`crate::peer::Request::Step`].
 pub const STEPS: u64 = 1 << 18;
 
 /// The node supports client-side caching: it serves [`KeyLog`](crate::peer::ClientRequest::KeyLog), decodes which client sent a write, and
 /// lists the keys that a script reads.
-pub const TRACKING: u64 = 1 << 26;
+pub(crate) const TRACKING: u64 = 1 << 26;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
-pub const SPREADS_COORDINATORS: u64 = 1 << 19;
+pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;
 
 /// The node answers [`crate::peer::Request::Server`].
-pub const SHARED_STATE: u64 = 1 << 21;
+pub(crate) const SHARED_STATE: u64 = 1 << 21;
 
 /// The feature bits of 0.2.0, the oldest supported peer version. They stay announced because 0.2.0 checks each one. This version
 /// checks them only in the handshake, since a member's stored record may lack some until that member restarts on a later version.
 const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
 
 /// Returns whether a node with these features may be a peer. Version 0.1.0 has only the lowest seven bits.
-pub fn is_supported(features: u64) -> bool {
+pub(crate) fn is_supported(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }
 
@@ -167,7 +167,7 @@ impl Member {
     }
 
     /// Decodes the output of [`Member::put_with`].
-    pub fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
+    pub(crate) fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_described(&mut own)?;
         member.features = own.varint()?;
@@ -213,7 +213,7 @@ impl Member {
     }
 
     /// Returns whether the member has not been removed.
-    pub fn is_present(&self) -> bool {
+    pub(crate) fn is_present(&self) -> bool {
         self.state != MemberState::Removed
     }
 
@@ -240,17 +240,17 @@ impl Member {
     }
 
     /// Returns `host:peer-port`.
-    pub fn peer_addr(&self) -> String {
+    pub(crate) fn peer_addr(&self) -> String {
         join_host(&self.host, self.peer_port)
     }
 
     /// Returns `host:cluster-port` without IPv6 brackets (`::1:7002`), as Redis does. Cluster clients split at the last colon.
-    pub fn cluster_addr(&self) -> String {
+    pub(crate) fn cluster_addr(&self) -> String {
         format!("{}:{}", self.host, self.cluster_port)
     }
 
     /// Returns the member with `port` set to its TLS or plaintext port; `None` if it has no such port.
-    pub fn for_client(&self, tls: bool) -> Option<Member> {
+    pub(crate) fn for_client(&self, tls: bool) -> Option<Member> {
         let has_port = if tls {
             self.tls_port != 0
         } else {
@@ -263,7 +263,7 @@ impl Member {
     }
 
     /// Returns `host:port`.
-    pub fn client_addr(&self) -> String {
+    pub(crate) fn client_addr(&self) -> String {
         join_host(&self.host, self.port)
     }
 }
@@ -420,7 +420,7 @@ impl Membership {
 pub struct Digest {
     /// Hash of the members.
     pub members: u64,
-    pub layout_version: u64,
+    pub(crate) layout_version: u64,
     /// Hash of the layout. Nodes with the same members but different layouts would write to different owners.
     pub layout: u128,
 }
@@ -442,7 +442,7 @@ impl Digest {
     }
 
     /// Returns whether `other` has the same members but a different layout.
-    pub fn disputes(&self, other: &Digest) -> bool {
+    pub(crate) fn disputes(&self, other: &Digest) -> bool {
         self.members == other.members && self.layout != other.layout
     }
 }

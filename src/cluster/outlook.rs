@@ -20,9 +20,9 @@ const MOST: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outlook {
     /// The node's monotonic clock: milliseconds since boot, including suspension.
-    pub uptime_ms: u64,
+    pub(crate) uptime_ms: u64,
     /// The members that the node cannot reach, or that report not being ready.
-    pub misses: Vec<NodeId>,
+    pub(crate) misses: Vec<NodeId>,
 }
 
 impl Outlook {
@@ -51,7 +51,7 @@ impl Outlook {
 /// Monotonic clocks have a constant offset. A peer reads its clock before its reply arrives, so every sample is a lower bound and
 /// the largest is the most accurate. The estimate is never ahead of the peer's clock.
 #[derive(Debug, Default)]
-pub struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
+pub(crate) struct Uptimes(Mutex<BTreeMap<NodeId, Sight>>);
 
 /// Lower bounds on a peer's clock offset, from the replies of the current and the previous minute.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +65,7 @@ struct Sight {
 
 impl Uptimes {
     /// Records a peer's clock reading `theirs_ms`, received at local time `own_ms`.
-    pub fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
+    pub(crate) fn note(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
         let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
         let mut sights = self.0.lock();
         let fresh = Sight {
@@ -88,7 +88,7 @@ impl Uptimes {
 
     /// Marks a peer's clock estimate as stale, since the peer may have rebooted. The estimate is used until the next reply;
     /// otherwise commands on a new link would have no deadline.
-    pub fn doubt(&self, node: NodeId) {
+    pub(crate) fn doubt(&self, node: NodeId) {
         self.0
             .lock()
             .entry(node)
@@ -96,7 +96,7 @@ impl Uptimes {
     }
 
     /// Returns a lower bound on a peer's clock at local time `own_ms`; `None` without a sample.
-    pub fn of(&self, node: NodeId, own_ms: u64) -> Option<u64> {
+    pub(crate) fn of(&self, node: NodeId, own_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
         let Sight { ahead, before, .. } = sights.get(&node)?;
         Some(own_ms.saturating_add_signed(before.map_or(*ahead, |before| before.max(*ahead))))

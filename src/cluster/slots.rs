@@ -14,19 +14,19 @@ use crate::ring::Ring;
 
 /// A range of hash slots and the node that serves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlotRange {
-    pub first: u16,
+pub(crate) struct SlotRange {
+    pub(crate) first: u16,
     /// The last slot, inclusive.
-    pub last: u16,
-    pub node: NodeId,
+    pub(crate) last: u16,
+    pub(crate) node: NodeId,
 }
 
 /// The served hash slots in ascending order. Adjacent ranges of the same node are merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotMap {
-    pub ranges: Vec<SlotRange>,
+    pub(crate) ranges: Vec<SlotRange>,
     /// A hash of the ranges and of their nodes' addresses.
-    pub hash: u64,
+    pub(crate) hash: u64,
 }
 
 impl SlotMap {
@@ -77,7 +77,7 @@ impl SlotMap {
     }
 
     /// Returns the node that serves a slot.
-    pub fn node_of(&self, slot: u16) -> Option<NodeId> {
+    pub(crate) fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
         self.ranges
             .get(at)
@@ -86,7 +86,7 @@ impl SlotMap {
     }
 
     /// Returns the number of slots that are assigned to a node.
-    pub fn covered(&self) -> usize {
+    pub(crate) fn covered(&self) -> usize {
         self.ranges
             .iter()
             .map(|range| usize::from(range.last - range.first) + 1)

@@ -16,30 +16,30 @@ use crate::ring::Ring;
 /// A member's status as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    pub member: Member,
-    pub live: bool,
+    pub(crate) member: Member,
+    pub(crate) live: bool,
     /// The health that the member last reported.
-    pub health: Health,
+    pub(crate) health: Health,
     /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
-    pub via: Option<NodeId>,
+    pub(crate) via: Option<NodeId>,
 }
 
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaSlot {
+pub(crate) struct ReplicaSlot {
     /// The node that fills the slot.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The owner that `node` substitutes for; `None` if `node` fills the slot as an owner.
-    pub stands_in_for: Option<NodeId>,
+    pub(crate) stands_in_for: Option<NodeId>,
     /// Whether the node counts in quorums.
-    pub votes: bool,
+    pub(crate) votes: bool,
     /// The node's role in the quorum of the active owners and, during a layout change, in that of the pending owners.
-    pub roles: [QuorumRole; 2],
+    pub(crate) roles: [QuorumRole; 2],
 }
 
 /// The role of a replica in the quorum of one owner set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuorumRole {
+pub(crate) enum QuorumRole {
     /// The node is neither an owner in this set nor a stand-in for one.
     Neither,
     /// The node substitutes for an owner in this set.
@@ -66,7 +66,7 @@ impl ReplicaSlot {
     }
 
     /// Returns this replica slot with `node` as a stand-in for its owner.
-    pub fn taken_by(&self, node: NodeId) -> ReplicaSlot {
+    pub(crate) fn taken_by(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let roles = self.roles.map(|side| {
             if side == QuorumRole::Neither {
@@ -85,7 +85,7 @@ impl ReplicaSlot {
 
     /// Returns whether this replica counts in the quorum of the active (`side` 0) or pending (1) owners. `strict` excludes
     /// stand-ins.
-    pub fn counts(&self, side: usize, strict: bool) -> bool {
+    pub(crate) fn counts(&self, side: usize, strict: bool) -> bool {
         let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
         self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
     }
@@ -93,10 +93,10 @@ impl ReplicaSlot {
 
 /// The replicas that a command uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReplicaSlots {
+pub(crate) struct ReplicaSlots {
     list: SmallVec<[ReplicaSlot; 4]>,
     /// The numbers of active and of pending owners. The second is 0 except during a layout change.
-    pub owners: [usize; 2],
+    pub(crate) owners: [usize; 2],
 }
 
 impl ReplicaSlots {
@@ -294,7 +294,7 @@ impl ClusterView {
     }
 
     /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
-    pub fn way_to(&self, node: NodeId) -> NodeId {
+    pub(crate) fn way_to(&self, node: NodeId) -> NodeId {
         self.nodes
             .get(&node)
             .and_then(|standing| standing.via)
@@ -302,7 +302,7 @@ impl ClusterView {
     }
 
     /// Returns the live owners of `partition` other than this node.
-    pub fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         self.ring
             .owners(partition)
             .iter()
@@ -317,7 +317,7 @@ impl ClusterView {
     }
 
     /// Returns the second owner set in which writes need a quorum during a layout change.
-    pub fn pending_owners(&self, region: Region) -> &[NodeId] {
+    pub(crate) fn pending_owners(&self, region: Region) -> &[NodeId] {
         self.epoch
             .pending_owners
             .get(&region.partition)
@@ -325,7 +325,7 @@ impl ClusterView {
     }
 
     /// Returns the active and pending owners of a region.
-    pub fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners_of(region);
         let others = self
             .pending_owners(region)
@@ -340,14 +340,14 @@ impl ClusterView {
     }
 
     /// Returns the live active and pending owners of a region, excluding this node.
-    pub fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let mut holders = self.holders(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
     /// Returns the active and pending owners of `partition`, over all databases.
-    pub fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners(partition);
         let pending_owners = self.epoch.pending_owners.get(&partition);
         let others = pending_owners
@@ -360,7 +360,7 @@ impl ClusterView {
     /// Returns the replicas for a command in `region`: the live owners in order, then an available stand-in for each owner that
     /// is down or does not count in quorums (Dynamo paper §4.6). During a layout change both owner sets are included, and an
     /// owner from one may stand in for an owner from the other.
-    pub fn replica_slots(&self, region: Region) -> ReplicaSlots {
+    pub(crate) fn replica_slots(&self, region: Region) -> ReplicaSlots {
         let owners = self.ring.owners_of(region);
         let pending_owners = self.pending_owners(region);
         let mut replica_slots = ReplicaSlots {
@@ -396,7 +396,7 @@ impl ClusterView {
     }
 
     /// Returns every node that could accept a write for a region: the current replicas and the unused stand-ins.
-    pub fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
+    pub(crate) fn takers(&self, region: Region, replica_slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
         let sits = |node: NodeId| {
             replica_slots
                 .iter()
@@ -421,7 +421,7 @@ impl ClusterView {
     }
 
     /// Returns a replica slot for an unused stand-in that is in the zone of `owner` and counts in quorums.
-    pub fn stand_in_beside(
+    pub(crate) fn stand_in_beside(
         &self,
         region: Region,
         owner: NodeId,
@@ -436,7 +436,7 @@ impl ClusterView {
     }
 
     /// Returns a node's zone from the layout, or its self-reported zone if it is not in the layout.
-    pub fn zone_of(&self, node: NodeId) -> &str {
+    pub(crate) fn zone_of(&self, node: NodeId) -> &str {
         let placed = self
             .ring
             .layout()
@@ -451,24 +451,24 @@ impl ClusterView {
             .unwrap_or_default()
     }
 
-    pub fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
+    pub(crate) fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
         nodes.into_iter().map(|node| self.zone_of(node)).collect()
     }
 
     /// Whether `node` is a member that has not been removed.
-    pub fn is_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
     /// Whether a member has announced a bit of [`super::FEATURES`].
-    pub fn can(&self, node: NodeId, feature: u64) -> bool {
+    pub(crate) fn can(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.member.features & feature != 0)
     }
 
     /// Whether all members announce a feature.
-    pub fn all_can(&self, feature: u64) -> bool {
+    pub(crate) fn all_can(&self, feature: u64) -> bool {
         self.nodes.keys().all(|node| self.can(*node, feature))
     }
 
@@ -491,12 +491,12 @@ impl ClusterView {
 
     /// Returns whether this node owns the region's partition only in other databases. It may then coordinate the region while
     /// none of the region's owners is ready.
-    pub fn is_proxy(&self, region: Region) -> bool {
+    pub(crate) fn is_proxy(&self, region: Region) -> bool {
         self.owns(region.partition) && !self.owns_region(region)
     }
 
     /// Returns whether this node is the only replica of a region.
-    pub fn is_sole(&self, region: Region) -> bool {
+    pub(crate) fn is_sole(&self, region: Region) -> bool {
         match self
             .sole
             .get(usize::from(region.partition.0))
@@ -520,26 +520,26 @@ impl ClusterView {
     }
 
     /// Whether all members can store JSON documents and Bloom filters.
-    pub fn has_module_types(&self) -> bool {
+    pub(crate) fn has_module_types(&self) -> bool {
         self.nodes
             .keys()
             .all(|node| self.can(*node, super::member::MODULE_TYPES))
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
-    pub fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub(crate) fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))
     }
 
     /// Returns how many partitions a node coordinates when all nodes are ready.
-    pub fn led_by(&self, node: NodeId) -> usize {
+    pub(crate) fn led_by(&self, node: NodeId) -> usize {
         let succession = Succession::new(&self.ring, &self.nodes);
         let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
         self.ring.partitions().iter().filter(leads).count()
     }
 
     /// Returns the first partition that has the same owners as `partition`.
-    pub fn group(&self, partition: Partition) -> Partition {
+    pub(crate) fn group(&self, partition: Partition) -> Partition {
         self.epoch
             .groups
             .get(usize::from(partition.0))
@@ -548,12 +548,12 @@ impl ClusterView {
     }
 
     /// Returns a key that is equal only for regions with the same owners.
-    pub fn owner_set(&self, region: Region) -> (Partition, usize) {
+    pub(crate) fn owner_set(&self, region: Region) -> (Partition, usize) {
         (self.group(region.partition), self.ring.owner_count(region))
     }
 
     /// Returns whether the nodes selected by `is_among` are a majority of both the active and the pending owners of a region.
-    pub fn is_majority(&self, region: Region, is_among: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn is_majority(&self, region: Region, is_among: impl Fn(NodeId) -> bool) -> bool {
         let is_met = |owners: &[NodeId]| {
             owners.iter().filter(|it| is_among(**it)).count() > owners.len() / 2
         };
@@ -563,12 +563,12 @@ impl ClusterView {
 
     /// Returns whether a majority of a region's owners is live and counts in quorums.
     #[inline]
-    pub fn has_majority(&self, region: Region) -> bool {
+    pub(crate) fn has_majority(&self, region: Region) -> bool {
         self.is_whole || self.is_majority(region, |node| self.counts(node))
     }
 
     /// Like [`ClusterView::has_majority`], including the owners that only another node reaches.
-    pub fn reaches_majority(&self, region: Region) -> bool {
+    pub(crate) fn reaches_majority(&self, region: Region) -> bool {
         self.is_whole
             || self.is_majority(region, |node| {
                 self.counts(node) || self.way_to(node) != node
@@ -576,12 +576,12 @@ impl ClusterView {
     }
 
     /// Whether this node reaches a member, directly or through another.
-    pub fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
         node == self.me || self.is_live(self.way_to(node))
     }
 
     /// Returns whether any node besides the owners could accept writes for a region.
-    pub fn has_stand_ins(&self, region: Region) -> bool {
+    pub(crate) fn has_stand_ins(&self, region: Region) -> bool {
         let is_new = |node| !self.ring.owners_of(region).contains(node);
         !self.ring.stand_ins_of(region).is_empty() || self.pending_owners(region).iter().any(is_new)
     }
@@ -592,7 +592,7 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only member.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.nodes.len() == 1
     }
 }

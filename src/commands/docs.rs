@@ -21,14 +21,14 @@ pub fn commands() -> &'static [&'static Spec] {
 }
 
 /// The reply to COMMAND.
-pub fn all_entries() -> Reply {
+pub(crate) fn all_entries() -> Reply {
     static ALL: LazyLock<Reply> =
         LazyLock::new(|| Reply::array(commands().iter().copied().map(entry)));
     ALL.clone()
 }
 
 /// The reply to COMMAND DOCS.
-pub fn all_docs() -> Reply {
+pub(crate) fn all_docs() -> Reply {
     static ALL: LazyLock<Reply> =
         LazyLock::new(|| Reply::Map(commands().iter().copied().map(named_docs).collect()));
     ALL.clone()
@@ -190,7 +190,7 @@ fn access(spec: &Spec, at: usize) -> Reply {
 }
 
 /// [`access_words_of_call`] as a reply.
-pub fn access_of_call(spec: &Spec, args: &[Bytes], at: usize) -> Reply {
+pub(crate) fn access_of_call(spec: &Spec, args: &[Bytes], at: usize) -> Reply {
     flags(access_words_of_call(spec, args, at))
 }
 

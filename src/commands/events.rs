@@ -26,39 +26,39 @@ pub struct Classes(pub u32);
 
 impl Classes {
     /// `K`: publish to `__keyspace@<db>__:<key>`.
-    pub const KEYSPACE: Classes = Classes(1);
+    pub(crate) const KEYSPACE: Classes = Classes(1);
     /// `E`: publish to `__keyevent@<db>__:<event>`.
-    pub const KEYEVENT: Classes = Classes(1 << 1);
+    pub(crate) const KEYEVENT: Classes = Classes(1 << 1);
     /// `S`: publish to `__subkeyspace@<db>__:<key>`.
-    pub const SUBKEYSPACE: Classes = Classes(1 << 20);
+    pub(crate) const SUBKEYSPACE: Classes = Classes(1 << 20);
     /// `T`: publish to `__subkeyevent@<db>__:<event>`.
-    pub const SUBKEYEVENT: Classes = Classes(1 << 21);
+    pub(crate) const SUBKEYEVENT: Classes = Classes(1 << 21);
     /// `I`: to `__subkeyspaceitem@<db>__:<key>\n<field>`.
-    pub const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
+    pub(crate) const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
     /// `V`: publish to `__subkeyspaceevent@<db>__:<event>|<key>`.
-    pub const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
+    pub(crate) const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
     /// `g`: type-independent events, such as `del` and `expire`.
-    pub const GENERIC: Classes = Classes(1 << 2);
+    pub(crate) const GENERIC: Classes = Classes(1 << 2);
     /// `$`: string events.
-    pub const STRING: Classes = Classes(1 << 3);
+    pub(crate) const STRING: Classes = Classes(1 << 3);
     /// `l`: list events.
-    pub const LIST: Classes = Classes(1 << 4);
+    pub(crate) const LIST: Classes = Classes(1 << 4);
     /// `s`: set events.
-    pub const SET: Classes = Classes(1 << 5);
+    pub(crate) const SET: Classes = Classes(1 << 5);
     /// `h`: hash events.
-    pub const HASH: Classes = Classes(1 << 6);
+    pub(crate) const HASH: Classes = Classes(1 << 6);
     /// `z`: sorted set events.
-    pub const SORTED_SET: Classes = Classes(1 << 7);
+    pub(crate) const SORTED_SET: Classes = Classes(1 << 7);
     /// `d`: module events, used for JSON documents.
-    pub const MODULE: Classes = Classes(1 << 24);
+    pub(crate) const MODULE: Classes = Classes(1 << 24);
     /// `x`: expired keys.
-    pub const EXPIRED: Classes = Classes(1 << 8);
+    const EXPIRED: Classes = Classes(1 << 8);
     /// `e`: evicted keys.
-    pub const EVICTED: Classes = Classes(1 << 25);
+    const EVICTED: Classes = Classes(1 << 25);
     /// `t`: stream events.
-    pub const STREAM: Classes = Classes(1 << 9);
+    pub(crate) const STREAM: Classes = Classes(1 << 9);
     /// `n`: newly created keys.
-    pub const NEW: Classes = Classes(1 << 10);
+    const NEW: Classes = Classes(1 << 10);
 
     /// Parses a value of `notify-keyspace-events`, ignoring the letters of unsupported events.
     pub fn of(text: &str) -> Classes {
@@ -106,7 +106,7 @@ impl Classes {
     }
 
     /// Whether subkey notifications are published.
-    pub const fn has_subkeys(self) -> bool {
+    pub(crate) const fn has_subkeys(self) -> bool {
         let channels = Classes::SUBKEYSPACE.0
             | Classes::SUBKEYEVENT.0
             | Classes::SUBKEYSPACE_ITEM.0
@@ -124,7 +124,7 @@ pub struct Event {
     pub db: Db,
     pub key: Bytes,
     /// The affected hash fields.
-    pub fields: Vec<Bytes>,
+    pub(crate) fields: Vec<Bytes>,
 }
 
 impl Event {
@@ -160,12 +160,12 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
 }
 
 /// Returns whether a command can write a key's rows without a change that `WATCH` should detect.
-pub fn may_change_nothing(spec: &Spec) -> bool {
+pub(crate) fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
 
 /// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
-pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
+pub(crate) fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
         !super::stream::has_changed_entries(became)
     } else {
@@ -175,7 +175,7 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
 
 /// Returns the events for expired keys and hash fields deleted since the draft's last savepoint. Deleting the last field also
 /// yields `del`.
-pub fn of_reaping(draft: &Draft) -> Vec<Event> {
+pub(crate) fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
     for became in draft.working_set().changed_since() {
@@ -308,7 +308,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
 }
 
 /// Builds the event for a command that ran in separate parts on several nodes.
-pub fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
+pub(crate) fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
     Event::new(class_of(spec), own_event(spec), db, key)
 }
 

@@ -199,13 +199,13 @@ impl lua::ScriptHost for Plain<'_> {
 pub type News = (Db, Bytes, RowChange);
 
 /// An in-memory replica that holds all partitions.
-pub struct TestReplica {
+pub(crate) struct TestReplica {
     /// The actor id under which this replica writes.
-    pub actor: ActorId,
+    pub(crate) actor: ActorId,
     /// Wall time in milliseconds.
-    pub now: u64,
+    pub(crate) now: u64,
     /// The session of the only client.
-    pub session: Session,
+    pub(crate) session: Session,
     /// Serves the commands that access node state instead of data.
     host: FakeHost,
     /// Changes not yet sent to another replica.
@@ -218,7 +218,7 @@ pub struct TestReplica {
 
 impl TestReplica {
     /// An empty replica.
-    pub fn new(actor: u64) -> TestReplica {
+    pub(crate) fn new(actor: u64) -> TestReplica {
         redynamo::base::invariant::start_checking();
         TestReplica {
             actor: ActorId(actor),
@@ -237,17 +237,17 @@ impl TestReplica {
     }
 
     /// Runs a command in inline syntax.
-    pub fn run(&mut self, line: &str) -> Reply {
+    pub(crate) fn run(&mut self, line: &str) -> Reply {
         self.call(&inline::split(line.as_bytes()).expect("balanced quotes"))
     }
 
     /// Runs a command.
-    pub fn call(&mut self, args: &[Bytes]) -> Reply {
+    pub(crate) fn call(&mut self, args: &[Bytes]) -> Reply {
         self.answer(args).unwrap_or_else(CommandError::into_reply)
     }
 
     /// Runs a write command and returns its keyspace events.
-    pub fn events_of(&mut self, line: &str) -> Vec<Event> {
+    pub(crate) fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
         let Handler::Write(run) = spec.run else {
@@ -263,17 +263,17 @@ impl TestReplica {
     }
 
     /// Sends all unsent changes to `other`.
-    pub fn tell(&mut self, other: &mut TestReplica) {
+    pub(crate) fn tell(&mut self, other: &mut TestReplica) {
         other.hear(&self.news());
     }
 
     /// Removes and returns the unsent changes.
-    pub fn news(&mut self) -> Vec<News> {
+    pub(crate) fn news(&mut self) -> Vec<News> {
         std::mem::take(&mut self.untold)
     }
 
     /// Applies changes from another replica.
-    pub fn hear(&mut self, news: &[News]) {
+    pub(crate) fn hear(&mut self, news: &[News]) {
         for (db, row, change) in news.iter().cloned() {
             self.databases
                 .entry(db)
@@ -283,13 +283,13 @@ impl TestReplica {
     }
 
     /// Returns the stored versions of a key in the selected database.
-    pub fn cell(&mut self, key: &str) -> Arc<Cell> {
+    pub(crate) fn cell(&mut self, key: &str) -> Arc<Cell> {
         let row = RowKey::head(self.session.db, key.as_bytes());
         self.rows(self.session.db).head(&row).unwrap_or_default()
     }
 
     /// Returns the causal clock of the selected database.
-    pub fn clock(&mut self) -> Clock {
+    pub(crate) fn clock(&mut self) -> Clock {
         self.rows(self.session.db).clock.clone()
     }
 
@@ -326,7 +326,7 @@ impl TestReplica {
     }
 
     /// Calls `run` with a read-only view of a database.
-    pub fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
+    pub(crate) fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
         let moment = Moment {
             now: self.now,
             stamp: self.stamps.last(),

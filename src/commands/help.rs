@@ -16,7 +16,7 @@ pub const fn spec(container: &'static str, group: Group, since: &'static str) ->
 }
 
 /// Lists each subcommand with its syntax and summary.
-pub fn help(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+pub(crate) fn help(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(host
         .find_command(call.spec.container.as_bytes())
         .map_or(Reply::Nil, of))

@@ -15,20 +15,20 @@
 pub mod absent;
 pub mod acl;
 pub mod bitmap;
-pub mod bloom;
+pub(crate) mod bloom;
 pub mod core;
 pub mod describe;
 pub mod docs;
-pub mod dump;
+pub(crate) mod dump;
 pub mod dynamo;
-pub mod elements;
+pub(crate) mod elements;
 pub mod events;
 pub mod generic;
 pub mod geo;
 pub mod hash;
-pub mod help;
+pub(crate) mod help;
 pub mod hyperloglog;
-pub mod json;
+pub(crate) mod json;
 pub mod list;
 pub mod markdown;
 pub mod node;
@@ -46,10 +46,8 @@ pub use self::core::call::Call;
 pub use self::core::errors::{Answer, CommandError};
 pub use self::core::session::Session;
 pub use self::core::spec::Spec;
-pub use self::table::{
-    FAMILIES, Prefixed, all, by_full_name, everything, find, find_sub, inner_at, lookup, place,
-    resolve,
-};
+pub use self::table::{FAMILIES, Prefixed, all, by_full_name, everything, resolve};
+pub(crate) use self::table::{find, inner_at, lookup, place};
 
 #[cfg(test)]
 mod concurrent_tests;

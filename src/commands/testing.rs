@@ -32,25 +32,25 @@ pub fn args(command: &str) -> Vec<Bytes> {
 
 /// A fake node with a fixed clock, which records the requests that it receives.
 #[derive(Default)]
-pub struct FakeHost {
-    pub users: Users,
-    pub denials: DenialLog,
-    pub others: Vec<ClientFacts>,
-    pub facts: Facts,
-    pub cluster: ClusterFacts,
-    pub slow: Vec<SlowEntry>,
-    pub histograms: Vec<Histogram>,
-    pub latency: Vec<LatencyEvent>,
-    pub killed: Mutex<Vec<u64>>,
-    pub paused: Mutex<Option<Pause>>,
-    pub stopping: AtomicBool,
-    pub resets: AtomicUsize,
-    pub syncs: AtomicUsize,
-    pub asked: Mutex<Option<OperatorRequest>>,
-    pub refuses: AtomicBool,
-    pub debug: &'static str,
-    pub monitor: Mutex<Option<u64>>,
-    pub subscribed: Mutex<BTreeSet<(Subscription, Bytes)>>,
+pub(crate) struct FakeHost {
+    pub(crate) users: Users,
+    pub(crate) denials: DenialLog,
+    pub(crate) others: Vec<ClientFacts>,
+    pub(crate) facts: Facts,
+    pub(crate) cluster: ClusterFacts,
+    pub(crate) slow: Vec<SlowEntry>,
+    pub(crate) histograms: Vec<Histogram>,
+    pub(crate) latency: Vec<LatencyEvent>,
+    pub(crate) killed: Mutex<Vec<u64>>,
+    pub(crate) paused: Mutex<Option<Pause>>,
+    pub(crate) stopping: AtomicBool,
+    pub(crate) resets: AtomicUsize,
+    pub(crate) syncs: AtomicUsize,
+    pub(crate) asked: Mutex<Option<OperatorRequest>>,
+    pub(crate) refuses: AtomicBool,
+    pub(crate) debug: &'static str,
+    pub(crate) monitor: Mutex<Option<u64>>,
+    pub(crate) subscribed: Mutex<BTreeSet<(Subscription, Bytes)>>,
 }
 
 impl Host for FakeHost {
@@ -238,20 +238,20 @@ impl Host for FakeHost {
 }
 
 /// A connection to a [`FakeHost`].
-pub struct Bench {
-    pub host: FakeHost,
-    pub session: Session,
+pub(crate) struct Bench {
+    pub(crate) host: FakeHost,
+    pub(crate) session: Session,
 }
 
 impl Bench {
-    pub fn new() -> Bench {
+    pub(crate) fn new() -> Bench {
         Bench {
             host: FakeHost::default(),
             session: session(true),
         }
     }
 
-    pub fn with_password(password: &'static str) -> Bench {
+    pub(crate) fn with_password(password: &'static str) -> Bench {
         Bench {
             host: FakeHost {
                 users: Users::new(0, Some(PasswordHash::of(password.as_bytes()))),
@@ -262,15 +262,15 @@ impl Bench {
     }
 
     /// Runs `command` and returns the reply, encoded in the session's protocol.
-    pub fn run(&mut self, command: &str) -> String {
+    pub(crate) fn run(&mut self, command: &str) -> String {
         self.run_args(&args(command))
     }
 
-    pub fn check(&mut self, command: &str, expected: &str) {
+    pub(crate) fn check(&mut self, command: &str, expected: &str) {
         assert_eq!(self.run(command), expected, "{command}");
     }
 
-    pub fn check_args(&mut self, args: &[&str], expected: &str) {
+    pub(crate) fn check_args(&mut self, args: &[&str], expected: &str) {
         let args: Vec<Bytes> = args
             .iter()
             .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
@@ -279,7 +279,7 @@ impl Bench {
     }
 
     /// Runs a command and returns the encoded reply.
-    pub fn bytes(&mut self, args: &[Bytes]) -> Bytes {
+    pub(crate) fn bytes(&mut self, args: &[Bytes]) -> Bytes {
         let reply = self.answer(args).unwrap_or_else(CommandError::into_reply);
         let mut out = BytesMut::new();
         if self.session.wants_reply() {

@@ -10,7 +10,7 @@ use super::core::handling::InMulti;
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-pub use crate::commands::core::session::{Multi, Watched, WatchedKey};
+pub use crate::commands::core::session::{Multi, WatchedKey};
 use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
@@ -45,9 +45,9 @@ const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
 const CHEAP: Flags = ALWAYS.and(Flags::FAST).and(Flags::ALLOW_BUSY);
 
 /// The error of `EXEC` after a command failed to queue.
-pub const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+pub(crate) const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 /// Converts an error of `EXEC` itself to `EXECABORT`, which reports the transaction as discarded.
-pub fn aborted(why: CommandError) -> CommandError {
+pub(crate) fn aborted(why: CommandError) -> CommandError {
     match why {
         CommandError::Refused(text) | CommandError::Hindered(_, text) => {
             let why = text.strip_prefix("ERR ").unwrap_or(&text);
@@ -58,7 +58,7 @@ pub fn aborted(why: CommandError) -> CommandError {
 }
 
 /// The error for a command that is not allowed in a transaction.
-pub const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
+pub(crate) const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
 
 fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.multi.is_some() {

@@ -14,11 +14,11 @@ use super::types::Secret;
 pub struct BackupConfig {
     /// The location that all nodes share; `None`: each node uses its data directory.
     pub location: Option<SharedLocation>,
-    pub schedule: Option<Schedule>,
+    pub(crate) schedule: Option<Schedule>,
     /// How many complete scheduled backups are kept; 0: all.
-    pub keep: usize,
+    pub(crate) keep: usize,
     /// Whether `keep` was set, and is not just the default.
-    pub keep_is_set: bool,
+    pub(crate) keep_is_set: bool,
 }
 
 /// The value of `backup-location`.
@@ -35,24 +35,24 @@ pub enum SharedLocation {
 pub struct BucketConfig {
     pub name: String,
     /// The prefix of all object keys: empty, or ending in a slash.
-    pub prefix: String,
+    pub(crate) prefix: String,
     /// The URL of the service.
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
     /// Whether the bucket's name goes into the host name instead of the path.
-    pub virtual_host: bool,
-    pub access_key: Option<Secret>,
-    pub secret_key: Option<Secret>,
+    pub(crate) virtual_host: bool,
+    pub(crate) access_key: Option<Secret>,
+    pub(crate) secret_key: Option<Secret>,
     /// The token of temporary credentials.
-    pub session_token: Option<Secret>,
+    pub(crate) session_token: Option<Secret>,
     /// The source of temporary credentials, if no key is given.
-    pub role: Option<RoleSource>,
+    pub(crate) role: Option<RoleSource>,
     pub proxies: Proxies,
     /// Trusted certificate authorities; `None`: those of the system.
-    pub authority_file: Option<PathBuf>,
+    pub(crate) authority_file: Option<PathBuf>,
     /// Bytes in each part of an upload.
-    pub part_bytes: usize,
+    pub(crate) part_bytes: usize,
 }
 
 impl BackupConfig {

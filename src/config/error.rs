@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// The source of a configuration statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// A line of a configuration file, counted from 1.
     File { path: PathBuf, line: usize },
     /// A line of the standard input, counted from 1.
@@ -39,9 +39,9 @@ impl fmt::Display for Origin {
 /// An invalid configuration. It is printed in redis-server's format, so that existing log searches match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    pub origin: Origin,
+    pub(crate) origin: Origin,
     /// The offending statement as written; empty if no single statement is at fault.
-    pub statement: String,
+    pub(crate) statement: String,
     pub why: String,
 }
 
@@ -82,7 +82,10 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the entry of `known` with the smallest edit distance to `name`, if it is close enough to be a typo.
-pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn nearest_of<'a>(
+    name: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).clamp(1, 4);
     let letters = |word: &str| {
         let mut letters = word.as_bytes().to_vec();

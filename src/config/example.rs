@@ -23,7 +23,7 @@ const HEAD: &str = "\
 ";
 
 /// Renders the example `redynamo.conf`.
-pub fn render() -> String {
+pub(crate) fn render() -> String {
     let mut text = HEAD.to_owned();
     for group in GROUPS {
         // Writing to a string cannot fail.

@@ -10,7 +10,7 @@
 mod backup;
 mod cluster_values;
 mod error;
-pub mod example;
+pub(crate) mod example;
 mod later;
 mod overview;
 mod proxies;
@@ -20,7 +20,7 @@ mod rewrite;
 mod role;
 mod schedule;
 mod settings;
-pub mod source;
+pub(crate) mod source;
 mod special;
 mod statement;
 pub mod table;
@@ -28,29 +28,29 @@ mod texts;
 mod tls;
 mod typed;
 mod types;
-pub mod users;
+pub(crate) mod users;
 mod value;
 mod words;
 
-pub use backup::{BackupConfig, BucketConfig, SharedLocation};
-pub use cluster_values::{ClusterValues, SettingRecord, SettingText};
-pub use error::{ConfigError, Origin, nearest_of};
-pub use proxies::Proxies;
-pub use redis_files::RedisFiles;
-pub use role::RoleSource;
-pub use schedule::Schedule;
+pub use backup::SharedLocation;
+pub(crate) use backup::{BackupConfig, BucketConfig};
+pub(crate) use cluster_values::{ClusterValues, SettingRecord, SettingText};
+pub(crate) use error::{ConfigError, Origin, nearest_of};
+pub(crate) use proxies::Proxies;
+pub(crate) use role::RoleSource;
 pub use settings::Settings;
-pub use source::{Sources, without};
+pub use source::Sources;
+pub(crate) use source::without;
 pub use statement::decode;
-pub use table::{Directive, Meaning, Mutability, Reload, SettingScope, find};
-pub use tls::{KeyFiles, Requirement, TlsConfig};
-pub use typed::Config;
-pub use types::{
-    Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised,
-};
-pub use value::SettingKind;
+pub use table::SettingScope;
+pub(crate) use table::{Directive, Mutability, Reload, find};
+pub(crate) use tls::{KeyFiles, Requirement, TlsConfig};
+pub(crate) use typed::Config;
+pub use types::StrictDatabases;
+pub(crate) use types::{Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, Supervised};
+pub(crate) use value::SettingKind;
 
-pub const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
+pub(crate) const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
 
 /// The prefix of the environment variables that carry the secrets of a command line.
-pub const HIDDEN_PREFIX: &str = "REDYNAMO_HIDDEN_";
+pub(crate) const HIDDEN_PREFIX: &str = "REDYNAMO_HIDDEN_";

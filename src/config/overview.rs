@@ -52,7 +52,7 @@ impl Config {
     }
 
     /// Returns the local URL of the Prometheus endpoint.
-    pub fn metrics_url(&self) -> Option<String> {
+    pub(crate) fn metrics_url(&self) -> Option<String> {
         let scheme = if self.tls.admin_port == Requirement::Yes {
             "https"
         } else {
@@ -65,17 +65,17 @@ impl Config {
     }
 
     /// Returns the `host:port` for local clients: the standalone port, or the cluster-mode port if there is no other.
-    pub fn client_address(&self) -> String {
+    pub(crate) fn client_address(&self) -> String {
         join_port(self.local_host(), self.client_port())
     }
 
     /// Whether clients reach the node by TCP. If they do not, it has no port for peers either.
-    pub fn has_client_port(&self) -> bool {
+    pub(crate) fn has_client_port(&self) -> bool {
         self.client_port() != 0
     }
 
     /// Returns the main client port, or 0 if there is none.
-    pub fn client_port(&self) -> u16 {
+    pub(crate) fn client_port(&self) -> u16 {
         self.port
             .or(self.tls.port)
             .or(self.cluster_port)
@@ -83,7 +83,7 @@ impl Config {
     }
 
     /// Returns the `host:port` for local TLS clients, if the node has a TLS port or requires TLS.
-    pub fn tls_address(&self) -> Option<String> {
+    pub(crate) fn tls_address(&self) -> Option<String> {
         let only_port = self
             .cluster_port
             .filter(|_| self.port.is_none() && self.tls.cluster_port == Requirement::Yes);

@@ -7,7 +7,7 @@ use super::types::Secret;
 
 /// A service that issues the credentials of a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RoleSource {
+pub(crate) enum RoleSource {
     /// STS, in exchange for the token of a Kubernetes service account.
     WebIdentity {
         /// The URL of STS.

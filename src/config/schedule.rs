@@ -9,16 +9,16 @@ use jiff::tz::Offset;
 
 /// Recurring times, as seconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Schedule(Box<Cron>);
+pub(crate) struct Schedule(Box<Cron>);
 
 impl Schedule {
     /// Returns the first scheduled time after `second`.
-    pub fn after(&self, second: u64) -> Option<u64> {
+    pub(crate) fn after(&self, second: u64) -> Option<u64> {
         to_second(self.0.find_next_occurrence(&to_utc(second)?, false).ok()?)
     }
 
     /// Returns the last scheduled time before `second`.
-    pub fn before(&self, second: u64) -> Option<u64> {
+    pub(crate) fn before(&self, second: u64) -> Option<u64> {
         to_second(
             self.0
                 .find_previous_occurrence(&to_utc(second)?, false)

@@ -77,7 +77,7 @@ impl Settings {
     }
 
     /// The configuration file, absolute; `None`: the node was started without one.
-    pub fn file(&self) -> Option<&Path> {
+    pub(crate) fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
@@ -87,7 +87,7 @@ impl Settings {
     }
 
     /// Returns the `rename-command` pairs of old and new name. An empty new name disables the command.
-    pub fn renamed_commands(&self) -> &[(String, String)] {
+    pub(crate) fn renamed_commands(&self) -> &[(String, String)] {
         &self.renamed
     }
 
@@ -97,7 +97,7 @@ impl Settings {
     }
 
     /// Returns a declared user as parsed under `acl-pubsub-default allchannels`, if the node started without that setting.
-    pub fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
+    pub(crate) fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }
 
@@ -143,7 +143,7 @@ impl Settings {
     }
 
     /// Like [`Settings::set`], but `accept` may reject the new configuration. Once it is accepted, the change cannot fail.
-    pub fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+    pub(crate) fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         pairs: &[(N, V)],
         accept: impl FnOnce(&Config) -> Result<(), String>,
@@ -230,14 +230,14 @@ impl Settings {
     }
 
     /// Resets a setting to its default, with the checks of [`Settings::set`].
-    pub fn reset(&self, name: &str) -> Result<(), String> {
+    pub(crate) fn reset(&self, name: &str) -> Result<(), String> {
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
         self.set(&[(directive.name, directive.default)]).map(drop)
     }
 
     /// `CONFIG REWRITE`: writes what differs from the defaults into the file that the node was started with, keeping
     /// its comments and order. The error is Redis' reply.
-    pub fn rewrite(&self, users: &Declared) -> Result<(), String> {
+    pub(crate) fn rewrite(&self, users: &Declared) -> Result<(), String> {
         let Some(path) = self.file() else {
             return Err("ERR The server is running without a config file".to_owned());
         };

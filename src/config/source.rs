@@ -85,7 +85,7 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
 }
 
 /// `arguments` without the flags for the directives in `names`.
-pub fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
+pub(crate) fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
     let directive = |name: &str| table::find(name).map_or("", |directive| directive.name);
     let mut left = Vec::new();
     for statement in flags(arguments)? {

@@ -12,40 +12,40 @@ use Mutability::{Fixed, Live, Protected};
 #[derive(Clone, Copy, Debug)]
 pub struct Directive {
     pub name: &'static str,
-    pub alias: Option<&'static str>,
+    pub(crate) alias: Option<&'static str>,
     pub kind: SettingKind,
     /// The canonical text of its default.
-    pub default: &'static str,
+    pub(crate) default: &'static str,
     /// Whether `CONFIG SET` may change it.
     pub change: Mutability,
     /// Which nodes `CONFIG SET` changes.
     pub scope: SettingScope,
     /// Whether the setting is implemented, ignored or refused.
-    pub meaning: Meaning,
+    pub(crate) meaning: Meaning,
     /// A one-line description, or the reason why the directive is refused.
-    pub doc: &'static str,
+    pub(crate) doc: &'static str,
     /// Whether `CONFIG GET` returns the setting only by its exact name, not by pattern.
     pub hidden: bool,
     /// Whether the value is a secret that is never shown. An implemented secret may also be read from the file named by
     /// `NAME-file`.
-    pub concealed: bool,
+    pub(crate) concealed: bool,
     /// Whether repeated statements in one configuration source accumulate. A later source replaces the list.
-    pub accumulates: bool,
+    pub(crate) accumulates: bool,
     /// Whether a statement without arguments stands for the empty value.
-    pub may_be_bare: bool,
+    pub(crate) may_be_bare: bool,
     /// Whether `CONFIG SET` takes its value as one word, although a file may give several.
-    pub unsplit: bool,
+    pub(crate) unsplit: bool,
     /// Whether the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
-    pub redacted: bool,
+    pub(crate) redacted: bool,
     /// The number of arguments per line written by `CONFIG REWRITE`; `None` for a single line.
-    pub words_per_line: Option<usize>,
+    pub(crate) words_per_line: Option<usize>,
     /// The component to update when the setting changes.
-    pub reload: Reload,
+    pub(crate) reload: Reload,
 }
 
 /// The part of a running node that is updated when a setting changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reload {
+pub(crate) enum Reload {
     /// It is read where it is used, or handed to the node by `configure` in `server/cluster_settings.rs`.
     General,
     /// The store's sync policy.
@@ -84,7 +84,7 @@ pub enum SettingScope {
 
 /// Whether a setting is implemented, ignored or refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meaning {
+pub(crate) enum Meaning {
     /// Implemented as documented.
     Ours,
     /// A Redis directive without effect. It is accepted, returned by `CONFIG GET`, and logged once.
@@ -96,7 +96,7 @@ pub enum Meaning {
 /// A section of related settings in the example file and man page.
 #[derive(Debug)]
 pub struct SettingGroup {
-    pub title: &'static str,
+    pub(crate) title: &'static str,
     pub rows: &'static [Directive],
 }
 
@@ -166,7 +166,7 @@ impl Directive {
     }
 
     /// Returns the name of the setting's environment variable.
-    pub fn variable(&self) -> String {
+    pub(crate) fn variable(&self) -> String {
         format!("{}{}", super::ENVIRONMENT_PREFIX, variable_part(self.name))
     }
 }
@@ -187,7 +187,7 @@ pub fn all() -> impl Iterator<Item = &'static Directive> {
 }
 
 /// Looks up a directive by name or alias, ignoring case.
-pub fn find(name: &str) -> Option<&'static Directive> {
+pub(crate) fn find(name: &str) -> Option<&'static Directive> {
     let is = |known: &str| known.eq_ignore_ascii_case(name);
     all().find(|directive| is(directive.name) || directive.alias.is_some_and(is))
 }

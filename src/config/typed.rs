@@ -27,53 +27,53 @@ const LOOPBACK: &str = "127.0.0.1 -::1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Addresses for clients and for the admin port.
-    pub bind: Vec<Bind>,
+    pub(crate) bind: Vec<Bind>,
     /// Port of standalone mode; `None`: not served.
     pub port: Option<u16>,
     /// Port of cluster mode; `None`: not served.
-    pub cluster_port: Option<u16>,
+    pub(crate) cluster_port: Option<u16>,
     /// The path of the Unix socket for clients.
-    pub unix_socket: Option<PathBuf>,
-    pub unix_socket_mode: Option<u32>,
+    pub(crate) unix_socket: Option<PathBuf>,
+    pub(crate) unix_socket_mode: Option<u32>,
     /// The port that serves only Sentinel clients.
-    pub sentinel_port: Option<u16>,
-    pub sentinel_password: Option<Secret>,
+    pub(crate) sentinel_port: Option<u16>,
+    pub(crate) sentinel_password: Option<Secret>,
     /// The master names reported to Sentinel clients.
-    pub sentinel_names: Vec<String>,
+    pub(crate) sentinel_names: Vec<String>,
     /// The addresses on which to listen for peers.
-    pub peer_bind: Vec<Bind>,
+    pub(crate) peer_bind: Vec<Bind>,
     pub peer_port: u16,
     /// Port for /metrics, /health and /ready; `None`: not served.
     pub admin_port: Option<u16>,
     /// Whether `admin-port` was set explicitly, which makes a failure to bind it fatal.
-    pub needs_admin_port: bool,
+    pub(crate) needs_admin_port: bool,
     /// The address announced for this node; `None`: detected automatically.
-    pub announce_ip: Option<String>,
+    pub(crate) announce_ip: Option<String>,
     /// The port announced to cluster clients; `None`: `cluster_port`.
-    pub announce_port: Option<u16>,
+    pub(crate) announce_port: Option<u16>,
     /// Connections that the kernel may hold before they are accepted.
-    pub tcp_backlog: u32,
+    pub(crate) tcp_backlog: u32,
     /// Whether metrics are shown under redis_exporter's names as well.
-    pub metrics_redis_compat: bool,
+    pub(crate) metrics_redis_compat: bool,
     /// The idle time after which TCP keepalive probes are sent to a client.
-    pub tcp_keepalive: Option<Duration>,
+    pub(crate) tcp_keepalive: Option<Duration>,
     /// Idleness after which a client is disconnected.
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
-    pub join: Vec<String>,
+    pub(crate) join: Vec<String>,
     /// Whether creating a cluster requires a majority of the `join` nodes to report that they have none.
-    pub found_by_majority: bool,
+    pub(crate) found_by_majority: bool,
     /// Whether joining a cluster that holds data is only staged, until an operator commits the layout change.
-    pub join_staged: bool,
-    pub node_name: String,
+    pub(crate) join_staged: bool,
+    pub(crate) node_name: String,
     /// Peers with a different cluster name are rejected.
-    pub cluster_name: String,
+    pub(crate) cluster_name: String,
     /// The secret with which nodes authenticate each other.
-    pub cluster_secret: Option<Secret>,
+    pub(crate) cluster_secret: Option<Secret>,
     /// A second secret that is accepted as well.
-    pub alternate_secret: Option<Secret>,
+    pub(crate) alternate_secret: Option<Secret>,
     /// This node's failure zone.
-    pub zone: String,
+    pub(crate) zone: String,
     /// This node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
     /// The number of partitions; a power of two.
@@ -83,124 +83,124 @@ pub struct Config {
     /// How long a peer may be unresponsive before it is considered dead.
     pub failure_timeout: Duration,
     /// By how much another node's clock may be ahead.
-    pub max_clock_skew: Duration,
+    pub(crate) max_clock_skew: Duration,
     /// The replication factor, N.
     pub replicas: u8,
     pub read_quorum: u8,
     pub write_quorum: u8,
     /// The number of zones that must acknowledge a write.
-    pub write_zones: u8,
+    pub(crate) write_zones: u8,
     /// Whether read leases are given and used.
-    pub read_leases: bool,
+    pub(crate) read_leases: bool,
     /// Whether the first owner of each partition coordinates it.
-    pub spread_coordinators: bool,
+    pub(crate) spread_coordinators: bool,
     /// Per-database quorums as (database, R, W), sorted by database.
     pub database_quorums: Vec<(u8, u8, u8)>,
     /// The databases with strict quorums, in which stand-ins do not count.
-    pub strict_databases: StrictDatabases,
+    pub(crate) strict_databases: StrictDatabases,
     /// Directory of the data, absolute.
     pub dir: PathBuf,
     /// When writes are forced to disk.
-    pub fsync: Fsync,
+    pub(crate) fsync: Fsync,
     /// Bytes that must be free on the disk; 0: no limit.
-    pub disk_free_min: u64,
+    pub(crate) disk_free_min: u64,
     /// How long a write may make no progress; `None`: for ever.
-    pub disk_stall_timeout: Option<Duration>,
+    pub(crate) disk_stall_timeout: Option<Duration>,
     /// The time between two scrubs; none if they run only on request.
-    pub scrub_interval: Option<Duration>,
+    pub(crate) scrub_interval: Option<Duration>,
     /// The memory limit of the process, in bytes; `None`: derived from the machine's memory.
-    pub maxmemory: Option<u64>,
+    pub(crate) maxmemory: Option<u64>,
     /// The memory for large requests and replies, in bytes; `None`: chosen automatically.
-    pub max_in_flight: Option<u64>,
+    pub(crate) max_in_flight: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
     /// The Redis data files that a new node loads at its first start.
-    pub redis_files: RedisFiles,
+    pub(crate) redis_files: RedisFiles,
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
-    pub background_throttle: bool,
+    pub(crate) background_throttle: bool,
     /// The target for the 99th percentile of command latency; `None`: derived.
-    pub background_limit: Option<Duration>,
+    pub(crate) background_limit: Option<Duration>,
     /// The minimum rate of throttled background work, in bytes per second.
-    pub background_floor: u64,
+    pub(crate) background_floor: u64,
     /// The period within which anti-entropy compares each partition with all its other owners.
     pub sync_interval: Duration,
     /// The maximum bytes stored for hinted handoff.
     pub hint_limit: u64,
     /// Clients that may be connected at once.
-    pub maxclients: u32,
+    pub(crate) maxclients: u32,
     /// Longest argument of a request, in bytes.
-    pub proto_max_bulk_len: u64,
+    pub(crate) proto_max_bulk_len: u64,
     /// The maximum bytes of buffered requests per client.
-    pub client_query_buffer_limit: u64,
+    pub(crate) client_query_buffer_limit: u64,
     /// The output buffer limits of normal clients.
-    pub output_limit: OutputLimit,
+    pub(crate) output_limit: OutputLimit,
     /// The output buffer limits of subscribers.
-    pub pubsub_output_limit: OutputLimit,
+    pub(crate) pubsub_output_limit: OutputLimit,
     /// The flags of `notify-keyspace-events`.
-    pub keyspace_events: String,
+    pub(crate) keyspace_events: String,
     /// Milliseconds that a script may run before other clients get `BUSY`; 0: never.
-    pub busy_reply_threshold: u64,
+    pub(crate) busy_reply_threshold: u64,
     /// Milliseconds after which a script is ended; 0: never.
-    pub script_timeout_ms: u64,
+    pub(crate) script_timeout_ms: u64,
     /// The maximum keys tracked for client-side caching; 0: no limit.
-    pub tracked_keys: usize,
+    pub(crate) tracked_keys: usize,
     /// Whether the costly assertions run too.
     pub check_invariants: bool,
     /// Whether `redis-version` is 7.2.
-    pub announces_7_2: bool,
+    pub(crate) announces_7_2: bool,
     /// How long a stopping node waits for its clients to move to other nodes.
-    pub shutdown_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
     /// The slow log threshold; `None`: disabled.
-    pub slowlog_slower_than: Option<Duration>,
+    pub(crate) slowlog_slower_than: Option<Duration>,
     /// Whether the slow log keeps the traces of its commands.
-    pub slowlog_trace: bool,
+    pub(crate) slowlog_trace: bool,
     /// `host:port` of the trace collector.
-    pub trace_collector: Option<String>,
+    pub(crate) trace_collector: Option<String>,
     /// One in this many commands is traced and sent to the collector.
-    pub trace_one_in: u64,
+    pub(crate) trace_one_in: u64,
     /// How many commands the slow log keeps.
-    pub slowlog_max_len: usize,
-    pub stream_settings: StreamSettings,
+    pub(crate) slowlog_max_len: usize,
+    pub(crate) stream_settings: StreamSettings,
     /// The sizes up to which collections report a compact encoding, such as listpack.
-    pub compact_limits: CompactLimits,
+    pub(crate) compact_limits: CompactLimits,
     /// When keys are evicted, and which.
-    pub eviction: EvictionRules,
-    pub maxmemory_policy: String,
+    pub(crate) eviction: EvictionRules,
+    pub(crate) maxmemory_policy: String,
     /// The latency monitor threshold in milliseconds; 0: disabled.
-    pub latency_threshold_ms: u64,
+    pub(crate) latency_threshold_ms: u64,
     /// Whether per-command latencies are reported.
-    pub latency_tracking: bool,
+    pub(crate) latency_tracking: bool,
     /// The latency percentiles to report, separated by spaces.
-    pub latency_percentiles: String,
+    pub(crate) latency_percentiles: String,
     /// Without a password, serve this machine only.
-    pub protected_mode: bool,
+    pub(crate) protected_mode: bool,
     /// Password of clients.
-    pub requirepass: Option<Secret>,
+    pub(crate) requirepass: Option<Secret>,
     /// Which ports speak TLS, and how.
     pub tls: TlsConfig,
-    pub acl_file: Option<PathBuf>,
+    pub(crate) acl_file: Option<PathBuf>,
     /// Whether a new user may use all channels.
-    pub acl_all_channels: bool,
+    pub(crate) acl_all_channels: bool,
     /// How many entries ACL LOG keeps.
-    pub acl_log_max_len: usize,
+    pub(crate) acl_log_max_len: usize,
     /// How long a client may take to log in; `None`: for ever.
-    pub login_timeout: Option<Duration>,
+    pub(crate) login_timeout: Option<Duration>,
     /// The maximum number of unauthenticated connections.
-    pub maxclients_unauthenticated: usize,
+    pub(crate) maxclients_unauthenticated: usize,
     pub log_level: LogLevel,
     /// File to log to; `None`: standard output.
     pub log_file: Option<PathBuf>,
-    pub log_format: LogFormat,
-    pub pid_file: Option<PathBuf>,
+    pub(crate) log_format: LogFormat,
+    pub(crate) pid_file: Option<PathBuf>,
     /// The process supervisor to notify when the node is ready.
-    pub supervised: Supervised,
+    pub(crate) supervised: Supervised,
     /// Threads that serve clients and peers; `None`: one for every two cores.
-    pub io_threads: Option<usize>,
+    pub(crate) io_threads: Option<usize>,
     /// Run in the background.
-    pub daemonize: bool,
+    pub(crate) daemonize: bool,
     /// Stop when the standard input closes.
-    pub exit_with_stdin: bool,
+    pub(crate) exit_with_stdin: bool,
     /// One-line warnings about settings that behave differently than in Redis.
     pub doubts: Vec<String>,
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bind {
+pub(crate) struct Bind {
     /// An IP address or host name; `*` and `::*` of the directive are `0.0.0.0` and `::` here.
-    pub host: String,
+    pub(crate) host: String,
     /// Whether the node starts even if the address is unavailable.
-    pub optional: bool,
+    pub(crate) optional: bool,
 }
 
 impl Bind {
@@ -32,7 +32,7 @@ impl Bind {
         }
     }
 
-    pub fn is_loopback(&self) -> bool {
+    pub(crate) fn is_loopback(&self) -> bool {
         is_loopback(&self.host)
     }
 }
@@ -59,7 +59,7 @@ impl fmt::Debug for Secret {
 
 /// When writes are forced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fsync {
+pub(crate) enum Fsync {
     /// Before a write is acknowledged.
     Always,
     /// Once a second.
@@ -105,7 +105,7 @@ impl LogLevel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Redis' log format.
     Plain,
     /// One JSON object per line.
@@ -126,7 +126,7 @@ impl LogFormat {
 
 /// The process supervisor to notify when the node is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Supervised {
+pub(crate) enum Supervised {
     No,
     /// systemd, through `NOTIFY_SOCKET`.
     Systemd,
@@ -149,13 +149,13 @@ impl Supervised {
 
 /// The output buffer limits of one client class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OutputLimit {
+pub(crate) struct OutputLimit {
     /// Bytes at which the client is disconnected at once; 0: none.
-    pub hard: u64,
+    pub(crate) hard: u64,
     /// Bytes above which the client has `soft_for` to catch up; 0: none.
-    pub soft: u64,
+    pub(crate) soft: u64,
     /// How long the output buffer may exceed `soft`.
-    pub soft_for: Duration,
+    pub(crate) soft_for: Duration,
 }
 
 /// The databases with strict quorums, in which stand-ins do not count.

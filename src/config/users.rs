@@ -76,7 +76,7 @@ fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<
 }
 
 /// Reads an ACL file. The error lists each invalid line with its cause.
-pub fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
+pub(crate) fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
     let bytes = std::fs::read(path).map_err(|error| {
         format!(
             "Error loading ACLs, opening file '{}': {error}",
@@ -125,7 +125,7 @@ pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, S
 }
 
 /// Replaces an ACL file atomically.
-pub fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
+pub(crate) fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
     let mut content = lines(users)?.join(&b'\n');
     content.push(b'\n');
     rewrite::replace(path, &content).map_err(|error| format!("{}: {error}", path.display()))

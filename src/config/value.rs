@@ -40,7 +40,7 @@ pub enum SettingKind {
 
 impl SettingKind {
     /// Whether one statement may have several words after the name.
-    pub fn takes_many(&self) -> bool {
+    pub(crate) fn takes_many(&self) -> bool {
         matches!(self, SettingKind::Flags(_) | SettingKind::Words(_))
     }
 
@@ -73,7 +73,7 @@ impl SettingKind {
     }
 
     /// Formats a byte size with the largest unit that divides it. Other values are returned unchanged.
-    pub fn readable(&self, text: &str) -> String {
+    pub(crate) fn readable(&self, text: &str) -> String {
         let SettingKind::Bytes { .. } = self else {
             return text.to_owned();
         };

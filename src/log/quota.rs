@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(10);
 /// The log rate limiter. It wraps the writer because, with a filter, the subscriber would remember a rejection and drop the next
 /// event too.
 #[derive(Debug)]
-pub struct Quota<W> {
+pub(crate) struct Quota<W> {
     output: W,
     places: Mutex<HashMap<Identifier, Said>>,
 }
@@ -51,7 +51,7 @@ impl Said {
 
 impl<W> Quota<W> {
     /// A rate limiter for the lines written to `output`.
-    pub fn new(output: W) -> Quota<W> {
+    pub(crate) fn new(output: W) -> Quota<W> {
         Quota {
             output,
             places: Mutex::default(),

@@ -66,7 +66,7 @@ pub fn check(program: &Program) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns Redis' error message if the library is invalid or `overseer` reports a timeout.
-pub fn load(
+pub(crate) fn load(
     program: &Program,
     overseer: Arc<dyn Overseer>,
 ) -> Result<Vec<super::functions::Function>, String> {

@@ -27,13 +27,13 @@ const FLAGS: [&str; 5] = [
 ];
 
 /// The error for an invalid library name.
-pub const BAD_NAME: &str = "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
+const BAD_NAME: &str = "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
 /// Parses a library's shebang line, and returns the library's name and program.
 ///
 /// # Errors
 /// Returns Redis' error message if the shebang line is invalid.
-pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
+pub(crate) fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     if !text.starts_with(b"#!") {
         return Err("ERR Missing library metadata".into());
     }
@@ -86,7 +86,7 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
 }
 
 /// Returns whether `name` is valid for a library or a function.
-pub fn is_name(name: &[u8]) -> bool {
+pub(crate) fn is_name(name: &[u8]) -> bool {
     !name.is_empty()
         && name
             .iter()

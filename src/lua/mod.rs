@@ -8,7 +8,7 @@
 
 mod bits;
 mod engine;
-pub mod functions;
+pub(crate) mod functions;
 mod json;
 mod msgpack;
 mod number;
@@ -22,8 +22,10 @@ use std::sync::Arc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-pub use self::engine::{check, load, run};
-pub use self::program::{Permissions, Program};
+pub(crate) use self::engine::load;
+pub use self::engine::{check, run};
+pub(crate) use self::program::Permissions;
+pub use self::program::Program;
 use crate::memory::HEADROOM;
 use crate::resp::{Arguments, Reply};
 
@@ -31,7 +33,7 @@ use crate::resp::{Arguments, Reply};
 const MAX_TEXT: usize = 512 * 1024 * 1024;
 
 /// The reply of a script that was aborted for using too much memory.
-pub const OUTGROWN: &str = "OOM Script ended: it needs more memory than 'maxmemory' leaves.";
+pub(crate) const OUTGROWN: &str = "OOM Script ended: it needs more memory than 'maxmemory' leaves.";
 
 /// Returns whether output of this size exceeds the limit, or leaves no memory for its copy as a Lua string.
 fn is_too_long(bytes: usize) -> bool {

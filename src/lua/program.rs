@@ -9,11 +9,11 @@ use crate::resp::inline;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Permissions {
     /// Whether the script declares its flags in a shebang line, which makes the checks stricter.
-    pub declared: bool,
+    pub(crate) declared: bool,
     pub no_writes: bool,
-    pub allow_oom: bool,
-    pub no_cluster: bool,
-    pub allow_cross_slot: bool,
+    pub(crate) allow_oom: bool,
+    pub(crate) no_cluster: bool,
+    pub(crate) allow_cross_slot: bool,
 }
 
 impl Permissions {
@@ -63,7 +63,7 @@ impl Program {
     }
 
     /// Copies the text, so that keeping the program does not keep the client's buffer alive.
-    pub fn owned(self) -> Program {
+    pub(crate) fn owned(self) -> Program {
         Program {
             text: Bytes::copy_from_slice(&self.text),
             ..self

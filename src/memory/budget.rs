@@ -11,13 +11,13 @@ use bytes::Bytes;
 use super::headroom::HEADROOM;
 
 /// Redis' error reply for insufficient memory.
-pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+pub(crate) const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
 /// Smaller values are not counted against the budget, because the limits of their queues bound them.
-pub const COUNTED_FROM: usize = 1 << 20;
+pub(crate) const COUNTED_FROM: usize = 1 << 20;
 /// The memory overhead of a changed row until it is stored and replicated: its version, the row and its entry in a delta. Each
 /// small argument of a command may become a row.
-pub const CHANGED_ROW_BYTES: usize = 768;
+pub(crate) const CHANGED_ROW_BYTES: usize = 768;
 
 /// A count of bytes in use, with a limit.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Default for Budget {
 
 impl Budget {
     /// A budget that also limits the number of entries.
-    pub fn for_queue(max_shares: usize, max_bytes: usize) -> Arc<Budget> {
+    pub(crate) fn for_queue(max_shares: usize, max_bytes: usize) -> Arc<Budget> {
         Arc::new(Budget {
             limit: max_bytes.into(),
             max_shares,
@@ -69,7 +69,7 @@ impl Budget {
     }
 
     /// Changes the limit. Existing reservations remain valid.
-    pub fn set_limit(&self, bytes: usize) {
+    pub(crate) fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
@@ -78,12 +78,12 @@ impl Budget {
     }
 
     /// Returns whether `bytes` more fit within the limit.
-    pub fn has_capacity(&self, bytes: usize) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
         self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
     }
 
     /// Whether more than half of the limit is taken.
-    pub fn is_half_used(&self) -> bool {
+    pub(crate) fn is_half_used(&self) -> bool {
         self.used() > self.limit.load(Ordering::Relaxed) / 2
     }
 
@@ -101,7 +101,7 @@ impl Budget {
     }
 
     /// Reserves `bytes` even beyond the limit, for work that cannot be refused.
-    pub fn force(self: &Arc<Self>, bytes: usize) -> Share {
+    pub(crate) fn force(self: &Arc<Self>, bytes: usize) -> Share {
         self.shares.fetch_add(1, Ordering::Relaxed);
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Share {
@@ -113,7 +113,7 @@ impl Budget {
 
 impl Share {
     /// Reserves more bytes. Returns false if they exceed the limit.
-    pub fn grow(&mut self, bytes: usize) -> bool {
+    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
         let limit = self.budget.limit.load(Ordering::Relaxed);
         let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
         let used = &self.budget.used;
@@ -131,7 +131,7 @@ impl Share {
     }
 
     /// Wraps `data` so that the reservation is released when the data is dropped.
-    pub fn attach(self, data: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+    pub(crate) fn attach(self, data: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         Bytes::from_owner(Attached { data, _share: self })
     }
 }

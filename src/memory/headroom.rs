@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::budget::NO_MEMORY;
 
 /// Memory growth below this size is neither counted nor refused.
-pub const STEP: usize = 64 << 10;
+pub(crate) const STEP: usize = 64 << 10;
 
 /// The headroom of this process.
-pub static HEADROOM: CurrentHeadroom = CurrentHeadroom;
+pub(crate) static HEADROOM: CurrentHeadroom = CurrentHeadroom;
 
 static OF_PROCESS: Headroom = Headroom::new();
 
@@ -28,7 +28,7 @@ thread_local! {
 
 /// Dereferences to the [`Headroom`] that applies to the calling thread.
 #[derive(Debug)]
-pub struct CurrentHeadroom;
+pub(crate) struct CurrentHeadroom;
 
 impl Deref for CurrentHeadroom {
     type Target = Headroom;
@@ -41,16 +41,16 @@ impl Deref for CurrentHeadroom {
 
 /// Functions that read memory usage from the kernel and the allocator.
 #[derive(Debug, Clone, Copy)]
-pub struct MemoryGauge {
+pub(crate) struct MemoryGauge {
     /// Returns the resident bytes. If they exceed the argument, it first tries to release memory.
-    pub resident: fn(usize) -> usize,
+    pub(crate) resident: fn(usize) -> usize,
     /// Returns the bytes that this thread has allocated minus those that it has freed. The value wraps.
-    pub taken_by_thread: fn() -> u64,
+    pub(crate) taken_by_thread: fn() -> u64,
 }
 
 /// The memory limit of the process, and the bytes that running work has reserved.
 #[derive(Debug)]
-pub struct Headroom {
+pub(crate) struct Headroom {
     gauge: OnceLock<MemoryGauge>,
     limit: AtomicUsize,
     claimed: AtomicUsize,
@@ -59,11 +59,11 @@ pub struct Headroom {
 /// The error for work that needs more memory than is free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{NO_MEMORY}")]
-pub struct NoHeadroom;
+pub(crate) struct NoHeadroom;
 
 /// Tracks the memory growth of one operation. Dropping it releases the operation's reservation.
 #[derive(Debug)]
-pub struct Growth {
+pub(crate) struct Growth {
     headroom: &'static Headroom,
     /// The total bytes reported through [`Growth::keep`].
     kept: usize,
@@ -82,42 +82,42 @@ impl Headroom {
     }
 
     /// Permanently gives the calling thread its own, initially unlimited [`Headroom`]. Idempotent.
-    pub fn separate_this_thread() {
+    pub(crate) fn separate_this_thread() {
         if std::ptr::eq(CURRENT.get(), &OF_PROCESS) {
             CURRENT.set(Box::leak(Box::new(Headroom::new())));
         }
     }
 
     /// Sets the memory limit; `usize::MAX` means none. Only the first call sets the gauge.
-    pub fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
+    pub(crate) fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
         self.gauge.get_or_init(|| gauge);
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
     #[inline]
-    pub fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }
 
     #[inline]
-    pub fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.limit() != usize::MAX
     }
 
     /// Returns the bytes that are neither resident nor reserved.
     #[inline]
-    pub fn free(&self) -> usize {
+    pub(crate) fn free(&self) -> usize {
         self.free_for(None)
     }
 
     /// Returns whether `bytes` more fit within the limit.
     #[inline]
-    pub fn fits(&self, bytes: usize) -> bool {
+    pub(crate) fn fits(&self, bytes: usize) -> bool {
         self.free_for(Some(bytes)) >= bytes
     }
 
     /// Like [`Headroom::fits`], for an immediate allocation. Less than [`STEP`] always fits.
-    pub fn check(&self, bytes: usize) -> Result<(), NoHeadroom> {
+    pub(crate) fn check(&self, bytes: usize) -> Result<(), NoHeadroom> {
         (bytes < STEP || self.fits(bytes))
             .then_some(())
             .ok_or(NoHeadroom)
@@ -125,19 +125,19 @@ impl Headroom {
 
     /// Checks that a permanently resident structure may grow to `bytes`. Listing it or sending it to a peer needs several copies
     /// at once.
-    pub fn check_kept(&self, bytes: usize) -> Result<(), NoHeadroom> {
+    pub(crate) fn check_kept(&self, bytes: usize) -> Result<(), NoHeadroom> {
         self.check(bytes.saturating_mul(8))
     }
 
     /// Returns whether the process uses over 90 % of its limit. Buffers are then kept small, and large ones are refused.
     #[inline]
-    pub fn is_tight(&self) -> bool {
+    pub(crate) fn is_tight(&self) -> bool {
         self.is_beyond(self.limit() / 10 * 9)
     }
 
     /// Returns whether the process has exceeded its limit. Further buffering for clients is then refused.
     #[inline]
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.is_beyond(self.limit())
     }
 
@@ -151,12 +151,12 @@ impl Headroom {
 
     /// Returns whether a request or reply of this size must be refused under the current memory pressure.
     #[inline]
-    pub fn refuses_buffer(&self, bytes: usize) -> bool {
+    pub(crate) fn refuses_buffer(&self, bytes: usize) -> bool {
         bytes >= STEP / 4 && self.is_exhausted() || bytes >= STEP && self.is_tight()
     }
 
     /// Starts tracking the memory growth of an operation on the calling thread.
-    pub fn growth(&'static self) -> Growth {
+    pub(crate) fn growth(&'static self) -> Growth {
         Growth {
             headroom: self,
             kept: 0,
@@ -191,19 +191,19 @@ impl Headroom {
 
 impl Growth {
     /// Records that the operation retains `bytes` more, and raises its reservation accordingly.
-    pub fn keep(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
+    pub(crate) fn keep(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
         self.kept = self.kept.saturating_add(bytes);
         self.claim(self.kept)
     }
 
     /// Raises the reservation to the thread's net allocation since the operation began. The operation must stay on one thread.
-    pub fn measure(&mut self) -> Result<(), NoHeadroom> {
+    pub(crate) fn measure(&mut self) -> Result<(), NoHeadroom> {
         let grown = self.headroom.taken_by_thread().wrapping_sub(self.began);
         self.claim(usize::try_from(grown.cast_signed()).unwrap_or(0))
     }
 
     /// Raises the reservation to `bytes`.
-    pub fn claim(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
+    pub(crate) fn claim(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
         let more = bytes.saturating_sub(self.claimed);
         if more < STEP || !self.headroom.is_limited() {
             return Ok(());

@@ -26,7 +26,7 @@ mod headroom;
 mod shares;
 mod turnstile;
 
-pub use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, NO_MEMORY, Share};
-pub use headroom::{Growth, HEADROOM, Headroom, MemoryGauge, NoHeadroom, STEP};
-pub use shares::{MemoryShares, max_clients};
-pub use turnstile::Turnstile;
+pub(crate) use budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, NO_MEMORY, Share};
+pub(crate) use headroom::{Growth, HEADROOM, Headroom, MemoryGauge, NoHeadroom, STEP};
+pub(crate) use shares::{MemoryShares, max_clients};
+pub(crate) use turnstile::Turnstile;

@@ -18,40 +18,44 @@ const CLIENT_BYTES: u64 = 12 << 10;
 
 /// The memory limit of each component, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemoryShares {
+pub(crate) struct MemoryShares {
     /// The limit for the whole process.
-    pub all: u64,
+    pub(crate) all: u64,
     /// Whether `maxmemory` is configured. The default limit excludes large values in flight, and causes no refusals.
-    pub is_set: bool,
+    pub(crate) is_set: bool,
     /// The size of the row cache.
-    pub rows: u64,
+    pub(crate) rows: u64,
     /// The size below which the row cache does not shrink.
-    pub min_rows: u64,
+    pub(crate) min_rows: u64,
     /// The size of the block cache.
-    pub blocks: u64,
+    pub(crate) blocks: u64,
     /// The size of one write-ahead log segment.
-    pub segment: u64,
+    pub(crate) segment: u64,
     /// The memory for large requests, replies and peer messages.
-    pub in_flight: usize,
+    pub(crate) in_flight: usize,
     /// The memory for the commands that this node coordinates.
-    pub commands: usize,
+    pub(crate) commands: usize,
     /// The memory for changes that are still being replicated after their reply.
-    pub deltas: usize,
+    pub(crate) deltas: usize,
     /// The memory for cached scripts.
-    pub scripts: usize,
+    pub(crate) scripts: usize,
     /// The memory for changes that await their commit.
-    pub commits: usize,
+    pub(crate) commits: usize,
     /// The memory for the requests queued for one peer.
-    pub peer_link: usize,
+    pub(crate) peer_link: usize,
     /// The memory for the pending requests and unread replies of all connections.
-    pub client_buffers: usize,
+    pub(crate) client_buffers: usize,
     /// The memory for eviction's access statistics.
-    pub key_stats: u64,
+    pub(crate) key_stats: u64,
 }
 
 impl MemoryShares {
     /// The shares on a machine with `total` bytes of memory.
-    pub fn within(total: u64, maxmemory: Option<u64>, max_in_flight: Option<u64>) -> MemoryShares {
+    pub(crate) fn within(
+        total: u64,
+        maxmemory: Option<u64>,
+        max_in_flight: Option<u64>,
+    ) -> MemoryShares {
         let all = maxmemory.unwrap_or(total / 4).max(LEAST);
         let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
         // Three fifths, so that a machine with 1 GB accepts a value of 512 MB.
@@ -80,7 +84,7 @@ impl MemoryShares {
     }
 
     /// Returns the row cache's next capacity, given its current capacity and size and the process's resident memory.
-    pub fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
+    pub(crate) fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
         let next = if resident > self.tight() {
             let held = held.min(capacity);
             held.saturating_sub((resident - self.tight()).max(held / 8))
@@ -94,7 +98,7 @@ impl MemoryShares {
 
     /// Returns the resident size at which work is refused: 2 % above the limit, which leaves most of a 10 % tolerance for
     /// allocations too small to refuse. The store keeps the shares that it was `opened` with.
-    pub fn ceiling(&self, opened: &MemoryShares) -> usize {
+    pub(crate) fn ceiling(&self, opened: &MemoryShares) -> usize {
         let beyond = opened.of_store().saturating_sub(self.of_store());
         let ceiling = self.all.saturating_add(self.all / 50 + beyond);
         if self.is_set {
@@ -109,13 +113,13 @@ impl MemoryShares {
     }
 
     /// Returns the resident size above which caches shrink. Under `maxmemory`, the memory above it is left for commands.
-    pub fn tight(&self) -> u64 {
+    pub(crate) fn tight(&self) -> u64 {
         self.all / 20 * if self.is_set { 17 } else { 19 }
     }
 }
 
 /// `maxclients`, or the lower number of clients that fit into `maxmemory`.
-pub fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
+pub(crate) fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
     let fitting = maxmemory.map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
     as_size(fitting.min(maxclients.into()))
 }

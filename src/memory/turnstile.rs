@@ -18,14 +18,14 @@ const PLACES: usize = 128;
 const BYTES_ONE_IN: usize = 64;
 
 /// A semaphore whose permits are held for a limited time.
-pub struct Turnstile {
+pub(crate) struct Turnstile {
     places: Semaphore,
     longest: Duration,
 }
 
 impl Turnstile {
     /// Creates a turnstile whose permits are held for at most `longest`.
-    pub fn new(longest: Duration) -> Turnstile {
+    pub(crate) fn new(longest: Duration) -> Turnstile {
         Turnstile {
             places: Semaphore::new(PLACES),
             longest,
@@ -33,12 +33,12 @@ impl Turnstile {
     }
 
     /// Runs `work` with one permit.
-    pub async fn pass<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn pass<T>(&self, work: impl Future<Output = T>) -> T {
         self.pass_taking(1, work).await
     }
 
     /// Runs `work` with permits in proportion to `bytes`, relative to `maxmemory`. Very large work runs alone.
-    pub async fn pass_bytes<T>(&self, bytes: usize, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn pass_bytes<T>(&self, bytes: usize, work: impl Future<Output = T>) -> T {
         let place = (HEADROOM.limit() / BYTES_ONE_IN / PLACES).max(1);
         self.pass_taking((bytes / place).min(PLACES), work).await
     }

@@ -14,11 +14,11 @@ mod times;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use page::{MetricsPage, Timings};
-pub use times::{BUCKETS_US, Times, bucket_of};
+pub(crate) use page::{MetricsPage, Timings};
+pub(crate) use times::{BUCKETS_US, Times, bucket_of};
 
 /// Whether metrics are recorded on the request path. False only in builds that measure their overhead.
-pub const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
+pub(crate) const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
@@ -76,7 +76,7 @@ impl Count {
         self.value.load(Ordering::Relaxed)
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.value.store(0, Ordering::Relaxed);
     }
 }
@@ -141,7 +141,7 @@ impl Split {
         }
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.counts
             .iter()
             .for_each(|count| count.store(0, Ordering::Relaxed));
@@ -150,7 +150,7 @@ impl Split {
 
 /// How a stale row was detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// By a read from several replicas.
     Read,
     /// By anti-entropy.
@@ -162,13 +162,13 @@ pub enum Cause {
 }
 
 /// Counts stale rows that were repaired.
-pub fn repaired(cause: Cause, rows: u64) {
+pub(crate) fn repaired(cause: Cause, rows: u64) {
     REPAIRED_ROWS.add(cause as usize, rows);
 }
 
 /// The role of a node that acknowledged a write before the client's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Acknowledged {
+pub(crate) enum Acknowledged {
     Coordinator,
     Owner,
     /// A node that accepted the write for an unreachable owner.
@@ -178,27 +178,27 @@ pub enum Acknowledged {
 }
 
 /// Counts an acknowledgement that arrived before the client's reply.
-pub fn acknowledged(by: Acknowledged) {
+pub(crate) fn acknowledged(by: Acknowledged) {
     ACKNOWLEDGEMENTS.add(by as usize, 1);
 }
 
 /// Counts a row of this data type that went from at most one value to several concurrent values.
-pub fn siblings_made(kind: crate::base::kind::Kind) {
+pub(crate) fn siblings_made(kind: crate::base::kind::Kind) {
     SIBLINGS_MADE.add(kind as usize, 1);
 }
 
 /// Records how long a coordinator waited for `replicas` replicas, itself included, in a read.
-pub fn read_waited(replicas: usize, took: Duration) {
+pub(crate) fn read_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) - 1, took);
 }
 
 /// Records how long a coordinator waited for `replicas` replicas, itself included, in a write.
-pub fn write_waited(replicas: usize, took: Duration) {
+pub(crate) fn write_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) + 3, took);
 }
 
 /// Resets all counters and histograms, for `CONFIG RESETSTAT`.
-pub fn reset() {
+pub(crate) fn reset() {
     COUNTS.iter().for_each(|count| count.reset());
     SPLITS.iter().for_each(|split| split.reset());
     TIMES.iter().for_each(|times| times.reset());

@@ -28,7 +28,7 @@ pub struct MetricsPage {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Timings {
     /// Ascending bucket bounds in seconds, each with its cumulative count.
-    pub cumulative: Vec<(f64, u64)>,
+    pub(crate) cumulative: Vec<(f64, u64)>,
     pub count: u64,
     /// The sum of all observations, in seconds.
     pub sum: f64,
@@ -70,7 +70,7 @@ impl MetricsPage {
     }
 
     /// Writes a gauge.
-    pub fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
+    pub(crate) fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
         check_kind(metric, MetricKind::Gauge);
         self.recorder
             .register_gauge(&key(metric, labels), &ABOUT)
@@ -83,12 +83,12 @@ impl MetricsPage {
     }
 
     /// Writes a counter with fractions that has no labels.
-    pub fn fractions(&mut self, metric: &Metric, value: f64) {
+    pub(crate) fn fractions(&mut self, metric: &Metric, value: f64) {
         self.fractions_by::<[&str; 0], &str>(metric, [([], value)]);
     }
 
     /// Writes a counter with fractions, with the labels of all its series.
-    pub fn fractions_by<L: AsRef<[S]>, S: AsRef<str>>(
+    pub(crate) fn fractions_by<L: AsRef<[S]>, S: AsRef<str>>(
         &mut self,
         metric: &Metric,
         all: impl IntoIterator<Item = (L, f64)>,
@@ -107,7 +107,7 @@ impl MetricsPage {
     }
 
     /// Writes a histogram, with the labels of all its series.
-    pub fn histogram<L: AsRef<[S]>, S: AsRef<str>>(
+    pub(crate) fn histogram<L: AsRef<[S]>, S: AsRef<str>>(
         &mut self,
         metric: &Metric,
         all: impl IntoIterator<Item = (L, Timings)>,
@@ -132,7 +132,7 @@ impl MetricsPage {
         self.rest.push('\n');
     }
 
-    pub fn render(self) -> String {
+    pub(crate) fn render(self) -> String {
         let mut text = self.recorder.handle().render();
         text.push_str(&self.rest);
         text

@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::{COUNTS_ANYTHING, Metric, MetricKind, Timings};
 
 /// The upper bounds of the buckets, in microseconds. Longer durations fall into the `+Inf` bucket.
-pub const BUCKETS_US: [u64; 16] = [
+pub(crate) const BUCKETS_US: [u64; 16] = [
     25, 50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 409_600,
     1_638_400, 6_553_600,
 ];
 
 /// The bucket that a time falls into.
-pub fn bucket_of(micros: u64) -> usize {
+pub(crate) fn bucket_of(micros: u64) -> usize {
     // Computed instead of searched, because every command runs this. Bounds double up to the thirteenth, then quadruple.
     let doublings = (micros.saturating_sub(1) / BUCKETS_US[0])
         .checked_ilog2()
@@ -90,7 +90,7 @@ impl Times {
             .map(|(labels, set)| (*labels, set.timings()))
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.sets.iter().for_each(Set::reset);
     }
 }

@@ -5,7 +5,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listpack {
     /// The maximum number of elements.
-    pub entries: u64,
+    pub(crate) entries: u64,
     /// The maximum length of a member, field or value, in bytes.
     pub value: usize,
 }
@@ -13,12 +13,12 @@ pub struct Listpack {
 /// Redis' `*-max-listpack-*` and `set-max-intset-entries`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactLimits {
-    pub hash: Listpack,
+    pub(crate) hash: Listpack,
     /// The limits for sets with non-integer members.
     pub set: Listpack,
     /// The maximum number of members in an integer set.
-    pub intset: u64,
-    pub zset: Listpack,
+    pub(crate) intset: u64,
+    pub(crate) zset: Listpack,
 }
 
 impl Default for CompactLimits {

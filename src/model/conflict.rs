@@ -23,7 +23,7 @@ impl Delta {
     /// Returns whether `cell`, after `change` was applied, has a version visible at `now` (Unix milliseconds) that the command
     /// had not seen. Increments do not conflict with each other, and an expiry conflicts only with a change that sets or removes
     /// values.
-    pub fn conflicts(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
+    pub(crate) fn conflicts(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
         let known = |dot: Dot| {
             change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot)
         };

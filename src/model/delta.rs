@@ -64,7 +64,7 @@ impl Delta {
 
     /// Returns whether the delta contains only increments. Increments commute, so they are never rolled back; only the reply is
     /// recomputed.
-    pub fn only_shares(&self) -> bool {
+    pub(crate) fn only_shares(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
             && self.rows.iter().all(|(_, change)| adds_shares(change))
@@ -72,7 +72,10 @@ impl Delta {
 
     /// Returns the incremented rows if the command saw a version that `clock` lacks. The client's result includes that version,
     /// so a replica without it could return the same number again.
-    pub fn counters_ahead_of(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
+    pub(crate) fn counters_ahead_of(
+        &self,
+        clock: &Clock,
+    ) -> impl Iterator<Item = &Bytes> + use<'_> {
         let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) {
             &[][..]
         } else {
@@ -84,14 +87,14 @@ impl Delta {
     }
 
     /// Returns whether a superseded `dot` was issued by this delta's own command.
-    pub fn passed(&self, dot: Dot) -> bool {
+    pub(crate) fn passed(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
     /// Returns the dot that represents a range tombstone or a delta without rows in clocks, so that `WAIT` can check which
     /// replicas have it. No version has this dot. A 0.2.0 node ignores it, and receives it with the next clock join.
-    pub fn dot_of_clear(&self) -> Option<Dot> {
+    pub(crate) fn dot_of_clear(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
@@ -116,7 +119,7 @@ impl Delta {
     }
 
     /// Returns the new values that are not inline, each with its row key and dot.
-    pub fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> + Clone {
+    pub(crate) fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
                 let text = version.payload.text()?;
@@ -183,13 +186,13 @@ pub(super) fn adds_shares(change: &RowChange) -> bool {
 }
 
 /// Encodes the database (1 byte) and the partition (2 bytes).
-pub fn put_region(region: Region, out: &mut impl BufMut) {
+pub(crate) fn put_region(region: Region, out: &mut impl BufMut) {
     out.put_u8(region.db.0);
     out.put_u16(region.partition.0);
 }
 
 /// Decodes the output of [`put_region`]. The caller must check that the partition exists.
-pub fn read_region(reader: &mut Reader) -> Decoded<Region> {
+pub(crate) fn read_region(reader: &mut Reader) -> Decoded<Region> {
     Ok(Region {
         db: Db(reader.u8()?),
         partition: Partition(reader.u16()?),

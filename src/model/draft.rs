@@ -20,10 +20,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-pub use self::collections::WALKED;
+pub(crate) use self::collections::WALKED;
 use self::key_changes::KeyChanges;
-pub use self::regions::{DraftScope, RegionChanges};
-pub use self::working_set::{Became, RowEditor, WorkingSet};
+pub(crate) use self::regions::{DraftScope, RegionChanges};
+pub(crate) use self::working_set::{Became, WorkingSet};
 use super::delta::Delta;
 use super::image::Image;
 use super::key_reader::{KeyReader, Parts};
@@ -151,7 +151,7 @@ impl Changed {
     }
 
     /// Returns whether the change removed a counter share, as SET or DEL does, instead of adding to it.
-    pub fn takes_sums(&self) -> bool {
+    pub(crate) fn takes_sums(&self) -> bool {
         let goes_on = |name: Dot| {
             self.after
                 .versions()
@@ -168,7 +168,7 @@ impl Changed {
     }
 
     /// Returns the dots of the versions that the change left in place.
-    pub fn kept(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub(crate) fn kept(&self) -> impl Iterator<Item = Dot> + '_ {
         self.before.dots().filter(|dot| self.after.holds(*dot))
     }
 }
@@ -193,23 +193,23 @@ impl<'a> Draft<'a> {
         &self.scope
     }
 
-    pub fn working_set(&self) -> &WorkingSet {
+    pub(crate) fn working_set(&self) -> &WorkingSet {
         &self.rows
     }
 
     /// Returns whether the command's effect depends on a row that it read. This holds for all writes except a plain SET, and a
     /// PUT or DEL with a client context.
-    pub fn is_conditional(&self) -> bool {
+    pub(crate) fn is_conditional(&self) -> bool {
         self.has_read
     }
 
     /// Returns whether a client context contained a dot that this actor has not issued yet: see rule 6 (amnesia).
-    pub fn names_unissued(&self) -> bool {
+    pub(crate) fn names_unissued(&self) -> bool {
         self.names_unissued
     }
 
     /// Verifies and decodes the causal context that a client sent for `key`.
-    pub fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
+    pub(crate) fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
         Context::open(text, self.sealer, self.scope.context().region.db, key)
     }
 
@@ -226,7 +226,7 @@ impl<'a> Draft<'a> {
         .seal(sealer, db, key))
     }
 
-    pub fn db(&self) -> Db {
+    pub(crate) fn db(&self) -> Db {
         self.scope.context().region.db
     }
 
@@ -235,12 +235,17 @@ impl<'a> Draft<'a> {
         self.scope.context().moment.now
     }
 
-    pub fn stream_settings(&self) -> StreamSettings {
+    pub(crate) fn stream_settings(&self) -> StreamSettings {
         self.row_source.stream_settings()
     }
 
     /// Sets a restored key's idle time or access frequency, as reported by `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub fn restore_usage(&self, key: &[u8], idle_seconds: Option<u64>, frequency: Option<u8>) {
+    pub(crate) fn restore_usage(
+        &self,
+        key: &[u8],
+        idle_seconds: Option<u64>,
+        frequency: Option<u8>,
+    ) {
         let last_ms =
             idle_seconds.map(|seconds| self.now().saturating_sub(seconds.saturating_mul(1000)));
         self.row_source.restore_usage(
@@ -270,7 +275,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
-    pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
+    pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
@@ -293,7 +298,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the committed cell of `key`. This read does not affect [`Draft::is_conditional`].
-    pub fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub(crate) fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.head(&row)
     }
@@ -312,7 +317,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Like [`Draft::set`], but also accepts a large value that is opened for reading.
-    pub fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
+    pub(crate) fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
         let at = self.editor().locate(key)?;
         let carried = match (ttl, self.rows.at(at).more) {
@@ -325,7 +330,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces the string that the command read and keeps its time to live, as APPEND does. Siblings are kept, because the new
     /// value does not include them and they may be acknowledged writes.
-    pub fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
+    pub(crate) fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
         self.amend_text(key, data.into())
     }
 
@@ -385,7 +390,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes a string that supersedes exactly the versions in `context`. Other versions remain as siblings.
-    pub fn put_with_context(
+    pub(crate) fn put_with_context(
         &mut self,
         key: &[u8],
         data: Bytes,
@@ -399,7 +404,11 @@ impl<'a> Draft<'a> {
     }
 
     /// Removes exactly the versions in `context`, and returns whether the key still exists.
-    pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
+    pub(crate) fn remove_with_context(
+        &mut self,
+        key: &[u8],
+        context: &Context,
+    ) -> Result<bool, Fault> {
         self.check_issued(key, context)?;
         self.editor().clear_named(key, context)?;
         let mut row = self.edit(key)?;
@@ -412,7 +421,7 @@ impl<'a> Draft<'a> {
 
     /// Deletes the expired data of `key`, and returns whether there was any. A field with its own deadline is deleted only if
     /// `may` accepts it.
-    pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
+    pub(crate) fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {

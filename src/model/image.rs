@@ -10,7 +10,7 @@ use crate::causality::expiry::Deadline;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
     /// The value that a plain read returns.
-    pub winner: (Bytes, Deadline),
+    pub(crate) winner: (Bytes, Deadline),
     /// The other siblings.
     pub siblings: Vec<(Bytes, Deadline)>,
 }

@@ -26,7 +26,7 @@ impl KeyId {
         Some(KeyId(Db(*row.first()?), RowKey::token_of(row)?))
     }
 
-    pub fn region(self, partitions: Partitions) -> Region {
+    pub(crate) fn region(self, partitions: Partitions) -> Region {
         Region {
             db: self.0,
             partition: partitions.of_token(self.1),
@@ -48,7 +48,7 @@ pub struct Part {
 impl Part {
     /// Returns whether a majority of the owners decides this part. A part written to a sloppy quorum has no term: see rule 20
     /// (sloppy parts).
-    pub fn is_fenced(&self) -> bool {
+    pub(crate) fn is_fenced(&self) -> bool {
         self.term != Term::NONE
     }
 }
@@ -91,12 +91,12 @@ impl Intent {
     }
 
     /// Returns whether any of the intent's data is in a local or remote blob.
-    pub fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.pieces.iter().any(|piece| piece.large().is_some())
     }
 
     /// Encodes `deltas` in the format of [`Intent::pieces`].
-    pub fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
         let mut pieces = Vec::new();
         let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::weight).sum());
         for delta in deltas {
@@ -118,7 +118,7 @@ impl Intent {
     }
 
     /// Decodes the delta of each part. May block on disk for a large intent.
-    pub fn deltas(&self) -> Result<Vec<Delta>, Fault> {
+    pub(crate) fn deltas(&self) -> Result<Vec<Delta>, Fault> {
         let invalid =
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
@@ -143,19 +143,19 @@ impl Intent {
 }
 
 /// Finds the reply to an attempt in [`Intent::replies`].
-pub fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
+pub(crate) fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
     let mut reader = Reader::new(replies.clone());
     std::iter::from_fn(|| Some((reader.u64().ok()?, reader.bytes().ok()?)))
         .find_map(|(number, reply)| (number == attempt).then_some(reply))
 }
 
 /// Creates a placeholder for a value of `len` bytes with the id `number`.
-pub fn reference(number: u64, len: usize) -> Text {
+pub(crate) fn reference(number: u64, len: usize) -> Text {
     LargeText::Lent(Loan { number, len }).into()
 }
 
 /// Calls `other` with the row key and each piece of the delta's new values, and substitutes any representation that it returns.
-pub fn replace_pieces(
+pub(crate) fn replace_pieces(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
 ) -> Result<(), Fault> {
@@ -169,7 +169,7 @@ pub fn replace_pieces(
 
 /// Issues an extra dot if the region has no changes or a row only loses versions. Every part of a step thus has a dot, and `WAIT`
 /// can see from a clock whether a replica has applied a deletion.
-pub fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
+pub(crate) fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     if let Some(row) = changed.iter_mut().find(|row| row.made.is_empty()) {
         *counter += 1;
@@ -179,7 +179,7 @@ pub fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
 }
 
 /// Builds the delta for changes that have passed through [`mark`] and whose dots begin at `first`.
-pub fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
+pub(crate) fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));

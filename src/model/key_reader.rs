@@ -18,10 +18,10 @@ use crate::causality::expiry::{Deadline, of_whole};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
-pub const PAGE: usize = 256;
+pub(crate) const PAGE: usize = 256;
 
 /// An element within this distance of either end is found by scanning, without a rank lookup.
-pub const NEAR: u64 = 32;
+pub(crate) const NEAR: u64 = 32;
 
 /// The data types that a key holds at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct HeldKind {
     /// How many elements.
     pub count: u64,
     /// Elements written at or before this time have expired with the key, and are not counted.
-    pub hidden_until: Option<u64>,
+    pub(crate) hidden_until: Option<u64>,
 }
 
 impl KeyContents {
@@ -73,14 +73,14 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
 }
 
 /// Returns a key's last write time, in milliseconds since the epoch.
-pub fn written_ms(head: &Cell) -> Option<u64> {
+pub(crate) fn written_ms(head: &Cell) -> Option<u64> {
     let parts = head.summary().into_iter().flat_map(|it| &it.parts);
     let versions = head.versions().iter().map(|version| version.stamp.ms());
     versions.chain(parts.map(|part| part.latest)).max()
 }
 
 /// Returns whether a key has expired and has not been deleted or overwritten yet.
-pub fn has_ended(head: &Cell, now: u64) -> bool {
+pub(crate) fn has_ended(head: &Cell, now: u64) -> bool {
     let may_end = |version: &Version| match &version.payload {
         Payload::Value(value) => value.deadline.is_some(),
         Payload::Expiry(expiry) => expiry.deadline.is_some(),
@@ -94,7 +94,7 @@ pub fn has_ended(head: &Cell, now: u64) -> bool {
 
 /// Returns whether a stored key has expired or may have expired fields.
 #[inline]
-pub fn has_expired_part(head: &Cell, now: u64) -> bool {
+pub(crate) fn has_expired_part(head: &Cell, now: u64) -> bool {
     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
     has_ended(head, now)
         || head
@@ -103,7 +103,7 @@ pub fn has_expired_part(head: &Cell, now: u64) -> bool {
 }
 
 /// Returns the earliest deadline of a key or its fields, according to the head row.
-pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
+pub(crate) fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
         return text;
@@ -124,7 +124,7 @@ pub struct Element {
     /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's versions, with large values fully loaded.
-    pub cell: Arc<Cell>,
+    pub(crate) cell: Arc<Cell>,
 }
 
 impl Element {
@@ -177,22 +177,22 @@ pub type Elements = (Vec<Element>, Option<Bytes>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedElement {
     /// What it is.
-    pub tag: Tag,
+    pub(crate) tag: Tag,
     /// Its element.
     pub name: Bytes,
     /// The element's visible values, including siblings.
-    pub image: Image,
+    pub(crate) image: Image,
 }
 
 /// A key's summaries, one per data type.
-pub type Parts = SmallVec<[KindSummary; 1]>;
+pub(crate) type Parts = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadFacts {
     /// The row.
     pub head: Arc<Cell>,
     /// The summaries as changed by a draft. If `None`, the head row's stored summary applies.
-    pub changed: Option<Parts>,
+    pub(crate) changed: Option<Parts>,
 }
 
 impl HeadFacts {
@@ -577,7 +577,7 @@ pub trait KeyReader: ReadText {
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
 /// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
-pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
+pub(crate) fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
             .versions()
@@ -605,7 +605,7 @@ impl View<'_> {
     }
 
     /// Like `scroll`, in descending order.
-    pub fn scroll_back(
+    pub(crate) fn scroll_back(
         &mut self,
         key: &[u8],
         held: HeldKind,

@@ -30,11 +30,11 @@ impl KeySet {
     }
 
     /// Returns whether the set contains the key that `row` belongs to.
-    pub fn has_row(&self, row: &[u8]) -> bool {
+    pub(crate) fn has_row(&self, row: &[u8]) -> bool {
         RowKey::token_of(row).is_none_or(|token| self.meets((token.raw(), token.raw())))
     }
 
-    pub fn overlaps(&self, other: &KeySet) -> bool {
+    pub(crate) fn overlaps(&self, other: &KeySet) -> bool {
         if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
         }
@@ -57,7 +57,7 @@ impl KeySet {
     }
 
     /// Returns a superset that is small enough to send to a peer.
-    pub fn bounded(self) -> KeySet {
+    pub(crate) fn bounded(self) -> KeySet {
         match self.ranges[..] {
             [(first, _), .., (_, last)] if self.ranges.len() > MOST => KeySet {
                 ranges: smallvec![(first, last)],

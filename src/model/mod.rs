@@ -2,34 +2,37 @@
 //!
 //! This module does not depend on disks, networks or commands. It reads rows through [`RowSource`].
 
-pub mod compact;
-pub mod conflict;
-pub mod delta;
-pub mod dirty;
-pub mod draft;
-pub mod image;
+pub(crate) mod compact;
+pub(crate) mod conflict;
+pub(crate) mod delta;
+pub(crate) mod dirty;
+pub(crate) mod draft;
+pub(crate) mod image;
 pub mod intent;
 pub mod key_reader;
-pub mod key_set;
+pub(crate) mod key_set;
 pub mod name;
 pub mod order;
-pub mod rank;
+pub(crate) mod rank;
 pub mod reindex;
-pub mod row;
+pub(crate) mod row;
 pub mod score;
 pub mod summarize;
-pub mod text;
-pub mod view;
-pub mod visible;
+pub(crate) mod text;
+pub(crate) mod view;
+pub(crate) mod visible;
 
 pub use conflict::WriteOutcome;
 pub use delta::Delta;
-pub use draft::{Became, Changed, Draft, DraftContext, IncrError, Ttl};
-pub use image::Image;
-pub use key_reader::{Element, HeldKind, KeyContents, KeyReader, Span};
-pub use key_set::KeySet;
+pub(crate) use draft::{Became, Changed, IncrError};
+pub use draft::{Draft, DraftContext, Ttl};
+pub(crate) use image::Image;
+pub(crate) use key_reader::{Element, HeldKind, KeyContents};
+pub use key_reader::{KeyReader, Span};
+pub(crate) use key_set::KeySet;
 pub use row::RowKey;
-pub use summarize::TouchedRow;
-pub use text::{ReadText, TextSizes};
+pub(crate) use summarize::TouchedRow;
+pub(crate) use text::ReadText;
+pub use text::TextSizes;
 pub use view::{Fault, RowSource, View};
-pub use visible::Visible;
+pub(crate) use visible::Visible;

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The length of the hash prefix of an element name.
-pub const HASH_BYTES: usize = 8;
+pub(crate) const HASH_BYTES: usize = 8;
 
 /// Prefixes a member or field with its hash. The hash is below 2^63, for clients that parse cursors as signed integers.
 pub fn name_of(member: &[u8]) -> Bytes {
@@ -16,7 +16,7 @@ pub fn name_of(member: &[u8]) -> Bytes {
 }
 
 /// Strips the hash prefix from an element name.
-pub fn member_of(name: &Bytes) -> Bytes {
+pub(crate) fn member_of(name: &Bytes) -> Bytes {
     if name.len() < HASH_BYTES {
         Bytes::new()
     } else {

@@ -10,21 +10,21 @@ use crate::base::rng::Rng;
 use crate::causality::{Cell, Dot, Payload, Stamp, Version};
 
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
-pub const MOST: u64 = 512;
+pub(crate) const MOST: u64 = 512;
 
 /// The counter bit that marks a synthetic generation. Real dot counters never reach it.
 const MADE_UP: u64 = 1 << 63;
 
 /// Returns a generation that is unique to the write `next` and preserves the insertion position of `cell`. Returns `None` if
 /// another actor inserted the row, because counters of different actors are not comparable.
-pub fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
+pub(crate) fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
     let (first, _) = cell.versions().iter().find_map(first_write)?;
     let unique = Rng::new(next.actor.0).next_u64().wrapping_add(next.counter);
     (first.actor == next.actor).then(|| Dot::new(ActorId(unique), first.counter | MADE_UP))
 }
 
 /// Sorts rows by insertion order, or by last write time if several actors inserted them.
-pub fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
+pub(crate) fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     let first = |row: &T| cell(row).versions().iter().find_map(first_write);
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Counters of different actors are not comparable, so fall back to the last write time.

@@ -13,12 +13,12 @@ use super::visible::Visible;
 use crate::causality::Cell;
 
 /// Returns whether a row counts in ranks. An expired element counts until it is deleted.
-pub fn has_place(cell: &Cell) -> bool {
+pub(crate) fn has_place(cell: &Cell) -> bool {
     Visible::of(cell.versions(), 0).is_some()
 }
 
 /// Calls `each` with the rows in `[from, to)` that count in ranks, in order, until it returns `Break`.
-pub fn walk(
+pub(crate) fn walk(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -52,7 +52,10 @@ fn walk_by(
 }
 
 /// Implements [`RowSource::rank`] by scanning.
-pub fn walked(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result<u64, Fault> {
+pub(crate) fn walked(
+    row_source: &mut (impl RowSource + ?Sized),
+    row: &Bytes,
+) -> Result<u64, Fault> {
     let Some((first, _)) = RowKey::kin_of(row) else {
         return Ok(0);
     };
@@ -65,7 +68,7 @@ pub fn walked(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result
 }
 
 /// Implements [`RowSource::at_rank`] by scanning.
-pub fn found(
+pub(crate) fn found(
     row_source: &mut (impl RowSource + ?Sized),
     kin: &Bytes,
     rank: u64,
@@ -77,7 +80,7 @@ pub fn found(
 }
 
 /// Returns the row at offset `skipped` within `[from, to)`.
-pub fn find(
+pub(crate) fn find(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -115,11 +118,11 @@ impl RankedRows {
     }
 
     /// Counts the rows that sort before `row`.
-    pub fn rank(&self, row: &Bytes) -> u64 {
+    pub(crate) fn rank(&self, row: &Bytes) -> u64 {
         self.0.partition_point(|other| other < row) as u64
     }
 
-    pub fn at_rank(&self, rank: u64) -> Option<&Bytes> {
+    pub(crate) fn at_rank(&self, rank: u64) -> Option<&Bytes> {
         self.0.get(usize::try_from(rank).ok()?)
     }
 
@@ -157,12 +160,12 @@ pub struct Moves {
 
 impl Moves {
     /// Like [`RowSource::rank`], adjusted for the added and removed rows.
-    pub fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
+    pub(crate) fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(self.kept_before(stored, row)? + self.added.rank(row))
     }
 
     /// Like [`RowSource::at_rank`], adjusted for the added and removed rows.
-    pub fn at_rank(
+    pub(crate) fn at_rank(
         &self,
         stored: &mut dyn RowSource,
         kin: &Bytes,

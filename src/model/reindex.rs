@@ -43,7 +43,7 @@ pub fn of_key(
 }
 
 /// Rebuilds one index row. Returns nothing if the row is correct or is no index row.
-pub fn of_row(
+pub(crate) fn of_row(
     row_source: &mut impl RowSource,
     row: &Bytes,
     clear: Option<&Clock>,

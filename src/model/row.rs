@@ -29,12 +29,12 @@ impl RowKey {
     }
 
     /// Like [`RowKey::head`], for a caller that already has the key's token.
-    pub fn head_at(db: Db, token: Token, key: &[u8]) -> Bytes {
+    pub(crate) fn head_at(db: Db, token: Token, key: &[u8]) -> Bytes {
         carve(key.len() + 16, |out| Self::put_head_at(db, token, key, out))
     }
 
     /// Appends the encoded key of a head row.
-    pub fn put_head_at(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
+    pub(crate) fn put_head_at(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
         out.put_u8(db.0);
         out.put_u64(token.raw());
         put_varint(out, key.len() as u64);
@@ -51,7 +51,7 @@ impl RowKey {
     }
 
     /// Encodes the row key for `tag` and `element` under the key whose head row is `head`.
-    pub fn element(head: &[u8], tag: Tag, element: &[u8]) -> Bytes {
+    pub(crate) fn element(head: &[u8], tag: Tag, element: &[u8]) -> Bytes {
         let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
         carve(head.len() + element.len(), |out| {
             out.put_slice(key);
@@ -62,12 +62,12 @@ impl RowKey {
 
     /// Returns the prefix shared by all rows with this row's key and tag, which is also their lower bound. Returns `None` for an
     /// invalid row key.
-    pub fn kin(row: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn kin(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_at(row)?)
     }
 
     /// Returns the half-open range of the rows with this row's key and tag. `None` for an invalid row key.
-    pub fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
+    pub(crate) fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_at(row)?);
         let mut end = first.to_vec();
         *end.last_mut()? = end.last()?.saturating_add(1);
@@ -75,7 +75,7 @@ impl RowKey {
     }
 
     /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
-    pub fn after_tag(head: &[u8], tag: Tag) -> Bytes {
+    pub(crate) fn after_tag(head: &[u8], tag: Tag) -> Bytes {
         let mut out = head.to_vec();
         if let Some(last) = out.last_mut() {
             *last = tag.byte().saturating_add(1);
@@ -113,7 +113,7 @@ impl RowKey {
     }
 
     /// Returns whether `row` is the head row of `key`, in any database.
-    pub fn is_head_of(row: &[u8], key: &[u8]) -> bool {
+    pub(crate) fn is_head_of(row: &[u8], key: &[u8]) -> bool {
         let named = Self::key_at(row).filter(|at| row.get(at.clone()) == Some(key));
         named.is_some_and(|at| row.get(at.end..) == Some(&[Tag::HEAD.byte()]))
     }
@@ -131,7 +131,7 @@ impl RowKey {
     }
 
     /// Returns the element name in a row key.
-    pub fn element_of(row: &Bytes) -> Bytes {
+    pub(crate) fn element_of(row: &Bytes) -> Bytes {
         Self::tag_at(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
     }
 
@@ -176,7 +176,7 @@ impl RowKey {
 }
 
 /// Returns the first row key after `row`.
-pub fn after(row: &[u8]) -> Bytes {
+pub(crate) fn after(row: &[u8]) -> Bytes {
     // Allocate the exact size, to avoid another allocation on `push` and on the conversion to `Bytes`.
     let mut next = Vec::with_capacity(row.len() + 1);
     next.extend_from_slice(row);

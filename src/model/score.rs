@@ -8,10 +8,10 @@ use super::visible::Visible;
 use crate::causality::score::score_of;
 
 /// The length of an encoded score, both as a sort key and as a value.
-pub const SCORE_BYTES: usize = 8;
+pub(crate) const SCORE_BYTES: usize = 8;
 
 /// Maps a score to a number that sorts as the score does.
-pub fn place_of(score: f64) -> u64 {
+pub(crate) fn place_of(score: f64) -> u64 {
     let bits = kept(score).to_bits();
     if bits >> 63 == 0 {
         bits | 1 << 63
@@ -21,7 +21,7 @@ pub fn place_of(score: f64) -> u64 {
 }
 
 /// The inverse of [`place_of`].
-pub fn score_at(place: u64) -> f64 {
+pub(crate) fn score_at(place: u64) -> f64 {
     f64::from_bits(if place >> 63 == 1 {
         place & !(1 << 63)
     } else {
@@ -30,7 +30,7 @@ pub fn score_at(place: u64) -> f64 {
 }
 
 /// Normalizes -0 to 0, as Redis does in small sorted sets.
-pub fn kept(score: f64) -> f64 {
+pub(crate) fn kept(score: f64) -> f64 {
     score + 0.0
 }
 

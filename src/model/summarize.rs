@@ -22,7 +22,7 @@ use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
 /// A collection row before and after a change, excluding versions that a range tombstone already hid.
 #[derive(Debug, Clone)]
 pub struct TouchedRow {
-    pub tag: Tag,
+    pub(crate) tag: Tag,
     /// The encoded row key.
     pub row: Bytes,
     pub before: Arc<Cell>,
@@ -177,7 +177,7 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
 }
 
 /// The first byte in the row name of a pending stream entry. The consumer group and the entry id follow.
-pub const PENDING_ROW: u8 = 3;
+pub(crate) const PENDING_ROW: u8 = 3;
 
 /// The length of a stream entry id.
 const ID_BYTES: usize = 16;
@@ -199,13 +199,13 @@ fn owned(index: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Appends a name with a 16-bit length prefix. A name too long for the prefix would not fit in a row key either.
-pub fn put_name(out: &mut Vec<u8>, name: &[u8]) {
+pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(name);
 }
 
 /// Returns the row key of the element that an index row refers to.
-pub fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
+pub(crate) fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
     let (tag, place) = RowKey::split(index)?;
     // Deadline and score prefixes have the same length.
     let named = || place.get(SCORE_BYTES..);

@@ -43,7 +43,7 @@ impl Default for TextSizes {
 }
 
 /// Splits `range` into consecutive ranges of at most `part` bytes.
-pub fn parts_of(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn parts_of(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
     let end = range.end;
     range.step_by(part).map(move |at| at..end.min(at + part))
 }
@@ -135,7 +135,7 @@ pub trait ReadText {
 }
 
 /// Reads `range` part by part into one buffer, which is charged to `budget`.
-pub fn gather(
+pub(crate) fn gather(
     range: Range<usize>,
     part: usize,
     budget: Option<&Arc<Budget>>,
@@ -157,7 +157,7 @@ pub fn gather(
 }
 
 /// Loads all bytes of an inline or opened value without charging the memory budget, for work that must not be refused.
-pub fn load_open(text: &Text) -> Result<Bytes, Fault> {
+pub(crate) fn load_open(text: &Text) -> Result<Bytes, Fault> {
     if let Text::Whole(bytes) = text {
         return Ok(bytes.clone());
     }

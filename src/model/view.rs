@@ -71,7 +71,8 @@ impl From<NoHeadroom> for Fault {
 }
 
 /// The error message for refusing writes after a peer or client referred to a dot that this node has not issued.
-pub const UNISSUED: &str = "a request refers to a write by this node that is missing from its disk";
+pub(crate) const UNISSUED: &str =
+    "a request refers to a write by this node that is missing from its disk";
 
 /// A lazy iterator over rows in order.
 pub type CellScroll = Box<dyn Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> + Send>;
@@ -221,16 +222,16 @@ pub trait RowSource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage {
     /// The last access time, in milliseconds since the epoch, rounded down.
-    pub last_ms: Option<u64>,
+    pub(crate) last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
-    pub frequency: Option<u8>,
+    pub(crate) frequency: Option<u8>,
     /// Whether `RESTORE` set the access time, which then overrides the key's later write time.
-    pub backdated: bool,
+    pub(crate) backdated: bool,
 }
 
 impl KeyUsage {
     /// Returns the key's last access time, given its last write time.
-    pub fn used_ms(&self, written_ms: u64) -> u64 {
+    pub(crate) fn used_ms(&self, written_ms: u64) -> u64 {
         let counts = |last: &u64| self.backdated || *last > written_ms;
         self.last_ms.filter(counts).unwrap_or(written_ms)
     }
@@ -275,11 +276,11 @@ impl<'a> View<'a> {
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
-    pub fn seal_row(&self, row: &[u8], cell: &Cell) -> String {
+    pub(crate) fn seal_row(&self, row: &[u8], cell: &Cell) -> String {
         Context::of(cell.versions()).seal(self.sealer, self.db, row)
     }
 
-    pub fn db(&self) -> Db {
+    pub(crate) fn db(&self) -> Db {
         self.db
     }
 
@@ -296,7 +297,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns whether the view has read a key with expired data that is not deleted yet.
-    pub fn has_met_expired(&self) -> bool {
+    pub(crate) fn has_met_expired(&self) -> bool {
         self.has_met_expired
     }
 
@@ -314,7 +315,7 @@ impl<'a> View<'a> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
         let cell = self.cell(key)?;
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
@@ -334,7 +335,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
-    pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
+    pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
         let text = Visible::of(cell.versions(), self.now()).map(|visible| visible.deadline());
         if cell.summary().is_none() {

@@ -70,7 +70,7 @@ impl<'a> Visible<'a> {
 
     /// Returns the value that a plain read sees: the highest stamp wins, then the highest dot. Returns `None` for a counter
     /// without a base value.
-    pub fn winner(&self) -> Option<(&'a Version, &'a Value)> {
+    pub(crate) fn winner(&self) -> Option<(&'a Version, &'a Value)> {
         self.winner
     }
 
@@ -107,7 +107,7 @@ impl<'a> Visible<'a> {
     }
 
     /// Returns the value as an integer, without formatting it as a string first.
-    pub fn integer(&self) -> Option<i64> {
+    pub(crate) fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
             (Some((_, value)), None) => parse_i64(value.data.whole()),
             (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),
@@ -118,7 +118,7 @@ impl<'a> Visible<'a> {
     }
 
     /// Returns the expiry of the value that a plain read sees.
-    pub fn deadline(&self) -> Deadline {
+    pub(crate) fn deadline(&self) -> Deadline {
         match self.winner {
             Some((version, value)) => of_value(version, value, self.row),
             None => of_key(self.row),
@@ -126,7 +126,7 @@ impl<'a> Visible<'a> {
     }
 
     /// Returns the expiry of one of the row's values.
-    pub fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
+    pub(crate) fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
         of_value(version, value, self.row)
     }
 }

@@ -27,10 +27,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-pub use self::backup_error::BackupError;
+pub(crate) use self::backup_error::BackupError;
 pub(super) use self::inventory::read_catalog;
-pub use self::inventory::{BackupCoverage, BackupInventory};
-pub use self::listing::Listing;
+pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
+pub(crate) use self::listing::Listing;
 use self::site::Site;
 use super::handoff::Handoff;
 use super::membership::Members;
@@ -47,48 +47,48 @@ const LAST_GOOD_KEY: &[u8] = b"last-backup";
 
 /// The results of this node's most recent backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LastBackup {
+pub(crate) struct LastBackup {
     /// When the last verified backup began, in milliseconds since the Unix epoch.
-    pub good_ms: Option<u64>,
+    pub(crate) good_ms: Option<u64>,
     /// Whether the latest attempt since the node started has failed.
-    pub failed: bool,
+    pub(crate) failed: bool,
     /// Whether the latest backup is incomplete because too many nodes were down. Rewriting this node's file would not help.
-    pub incomplete: bool,
+    pub(crate) incomplete: bool,
 }
 
 /// The status of the running or most recent backup or restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackupStatus {
-    pub stage: BackupStage,
-    pub name: String,
+pub(crate) struct BackupStatus {
+    pub(crate) stage: BackupStage,
+    pub(crate) name: String,
     /// The start time, in milliseconds since the Unix epoch.
-    pub began_ms: u64,
+    pub(crate) began_ms: u64,
     /// The end time, or 0 while the operation is running.
-    pub ended_ms: u64,
+    pub(crate) ended_ms: u64,
     /// The number of regions processed.
-    pub regions: u64,
+    pub(crate) regions: u64,
     /// The number of rows processed.
-    pub rows: u64,
+    pub(crate) rows: u64,
     /// Keys restored as new writes.
-    pub keys_written: u64,
+    pub(crate) keys_written: u64,
     /// Keys skipped because they already exist.
-    pub keys_existing: u64,
+    pub(crate) keys_existing: u64,
     /// Keys skipped because they have expired, or one of the backup files records their deletion.
-    pub keys_ended: u64,
+    pub(crate) keys_ended: u64,
     /// The result of restoring ACL users.
-    pub users: RestoredNames,
+    pub(crate) users: RestoredNames,
     /// The result of restoring function libraries as new writes.
-    pub libraries: RestoredNames,
-    pub error: Option<String>,
+    pub(crate) libraries: RestoredNames,
+    pub(crate) error: Option<String>,
     /// Damaged files that a partial restore left out.
-    pub skipped: Vec<String>,
+    pub(crate) skipped: Vec<String>,
     /// The completeness of the backup after this node wrote its file, or when the restore began.
-    pub coverage: BackupCoverage,
+    pub(crate) coverage: BackupCoverage,
 }
 
 impl BackupStatus {
     /// Whether a backup or restore is in progress.
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.began_ms > 0 && self.ended_ms == 0
     }
 
@@ -99,7 +99,7 @@ impl BackupStatus {
 
 /// The stage of a backup or restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum BackupStage {
+pub(crate) enum BackupStage {
     /// No backup or restore has been requested.
     #[default]
     None,
@@ -117,7 +117,7 @@ pub enum BackupStage {
 
 impl BackupStage {
     /// Returns the name shown in status replies.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             BackupStage::None => "none",
             BackupStage::Writing => "writing",
@@ -157,16 +157,16 @@ impl Backups {
     }
 
     /// Returns the status of the running or most recent backup or restore.
-    pub fn backup_status(&self) -> BackupStatus {
+    pub(crate) fn backup_status(&self) -> BackupStatus {
         self.backup.lock().clone()
     }
 
-    pub fn last_backup(&self) -> LastBackup {
+    pub(crate) fn last_backup(&self) -> LastBackup {
         *self.backup_record().lock()
     }
 
     /// Records a backup attempt. `good_ms` is its start time if it succeeded, and `None` if it failed.
-    pub fn note_backup(&self, good_ms: Option<u64>) {
+    pub(crate) fn note_backup(&self, good_ms: Option<u64>) {
         let mut last = self.backup_record().lock();
         *last = LastBackup {
             good_ms: good_ms.or(last.good_ms),
@@ -201,7 +201,7 @@ impl Backups {
     }
 
     /// Starts writing this node's data to the backup `name`, leaving `reserve` bytes free on the data disk.
-    pub fn begin_backup(
+    pub(crate) fn begin_backup(
         self: &Arc<Self>,
         name: &str,
         config: BackupConfig,

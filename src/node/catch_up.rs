@@ -308,7 +308,7 @@ impl CatchUp {
     /// Whether every other owner of a partition is among `responders` or was removed. Waiting for removed owners would deadlock,
     /// since only a caught-up node takes them out of the layout. This does not make the node authoritative.
     fn are_all_remaining_owners(&self, partition: Partition, responders: &[NodeId]) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let is_awaited = |id: &NodeId| {
             *id != self.core.me && view.nodes.contains_key(id) && !responders.contains(id)
         };
@@ -374,7 +374,7 @@ impl CatchUp {
         );
         // The peers may have reported further members.
         let others = self.core.others();
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes
@@ -388,7 +388,7 @@ impl CatchUp {
     /// Whether each partition was pulled from N − W + 1 voting owners, or from all other owners. During a layout change, this
     /// applies to both the old and the new owner set, if this node is in it. Removed members are ignored.
     fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
             let write = self.core.coordinator.least_copies(owners.len(), write);
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
@@ -423,7 +423,7 @@ impl CatchUp {
 
     /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
             let write = self.core.coordinator.least_copies(owners.len(), write);
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
@@ -484,7 +484,7 @@ impl CatchUp {
     }
 
     fn coordinates_anything(&self) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         view.ring
             .partitions()
             .iter()
@@ -493,8 +493,8 @@ impl CatchUp {
 
     /// Whether this node has caught up as far as possible. While a member is down, the node may never become ready, because its
     /// actor id stays unconfirmed until it has to coordinate and takes a new one. It still counts in quorums.
-    pub fn is_done(&self) -> bool {
-        let view = self.core.coordinator.view.load();
+    pub(crate) fn is_done(&self) -> bool {
+        let view = self.core.coordinator.view().load();
         self.core.is_ready()
             || view.nodes.values().any(|standing| !standing.live)
                 && self.core.health().votes
@@ -533,7 +533,7 @@ impl CatchUp {
 
     /// Partitions that this node owns and coordinates.
     fn coordinated(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         self.owned()
             .into_iter()
             .filter(|partition| view.coordinator(*partition) == Some(self.core.me))
@@ -542,7 +542,7 @@ impl CatchUp {
 
     /// Partitions that this node owns.
     pub(super) fn owned(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         view.ring
             .partitions()
             .iter()
@@ -552,7 +552,7 @@ impl CatchUp {
 
     /// Returns the partitions that this node owns, including those that it gains or loses in the current layout change.
     fn held(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         view.ring
             .partitions()
             .iter()
@@ -562,7 +562,7 @@ impl CatchUp {
 
     /// Groups `partitions` by their other live owners, current or future.
     pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in partitions {
             for peer in view
@@ -577,8 +577,8 @@ impl CatchUp {
     }
 
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
-    pub fn catch_up_again(&self) {
-        if self.core.coordinator.view.load().is_alone() {
+    pub(crate) fn catch_up_again(&self) {
+        if self.core.coordinator.view().load().is_alone() {
             return;
         }
         self.core.set_ready(false);

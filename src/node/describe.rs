@@ -13,14 +13,14 @@ use crate::peer::{ClusterRequest, Request, Response};
 use crate::resp::Reply;
 
 /// The source of a node's status report, implemented by the server.
-pub trait Describes: Send + Sync {
+pub(crate) trait Describes: Send + Sync {
     /// Returns the node's current status.
     fn describe(&self) -> Reply;
 }
 
 /// Why a member's status is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoDescription {
+pub(crate) enum NoDescription {
     /// The member is considered down, and was not asked.
     #[error("the node is unreachable")]
     Unreached,
@@ -31,7 +31,7 @@ pub enum NoDescription {
 
 impl Node {
     /// Sets the source of this node's status report. Only the first call has an effect.
-    pub fn set_description(&self, by: Weak<dyn Describes>) {
+    pub(crate) fn set_description(&self, by: Weak<dyn Describes>) {
         let _ = self.described_by.set(by);
     }
 
@@ -42,8 +42,8 @@ impl Node {
     }
 
     /// Requests the status of every member, and returns the results by node id.
-    pub async fn descriptions(&self) -> BTreeMap<String, Result<Reply, NoDescription>> {
-        let view = self.coordinator.view.load_full();
+    pub(crate) async fn descriptions(&self) -> BTreeMap<String, Result<Reply, NoDescription>> {
+        let view = self.coordinator.view().load_full();
         let asked = view
             .nodes
             .keys()

@@ -21,7 +21,11 @@ pub(super) struct FormerAddresses(VecDeque<String>);
 impl FormerAddresses {
     /// Loads the stored addresses, and adds those that changed between the stored membership and `now`. Unreadable data is
     /// ignored, since the addresses only aid discovery.
-    pub fn load(store: &dyn Store, membership_key: &[u8], now: &Membership) -> FormerAddresses {
+    pub(crate) fn load(
+        store: &dyn Store,
+        membership_key: &[u8],
+        now: &Membership,
+    ) -> FormerAddresses {
         let stored = |key: &[u8]| {
             store
                 .get(Space::Node, key)
@@ -43,7 +47,7 @@ impl FormerAddresses {
     }
 
     /// Adds the addresses that members had `before`, and do not have `now`.
-    pub fn note_moves(&mut self, before: &Membership, now: &Membership) {
+    pub(crate) fn note_moves(&mut self, before: &Membership, now: &Membership) {
         for was in before.present().filter(|it| !it.host.is_empty()) {
             let is = now.members.get(&was.id);
             if is.is_some_and(|is| is.host != was.host || is.peer_port != was.peer_port) {
@@ -59,18 +63,18 @@ impl FormerAddresses {
         self.0.drain(..excess);
     }
 
-    pub fn all(&self) -> Vec<String> {
+    pub(crate) fn all(&self) -> Vec<String> {
         self.0.iter().cloned().collect()
     }
 
     /// The change that stores the addresses, if there are any.
-    pub fn to_store(&self) -> Option<Change> {
+    pub(crate) fn to_store(&self) -> Option<Change> {
         (!self.0.is_empty())
             .then(|| Change::put(Space::Node, KEY, self.all().join("\n").into_bytes()))
     }
 
     /// Forgets the addresses. Returns the change that removes them, if there were any.
-    pub fn clear(&mut self) -> Option<Change> {
+    pub(crate) fn clear(&mut self) -> Option<Change> {
         (!std::mem::take(&mut self.0).is_empty()).then(|| Change::remove(Space::Node, KEY))
     }
 }

@@ -93,7 +93,7 @@ impl Gossip {
     }
 
     /// Pings every member once to exchange health states, and waits for the responses or their timeouts.
-    pub async fn ping_all(self: &Arc<Self>) {
+    pub(crate) async fn ping_all(self: &Arc<Self>) {
         self.members.refresh(false);
         join_all(
             self.core
@@ -150,7 +150,7 @@ impl Gossip {
 
     /// Returns this node's uptime, and the members that it considers down or not ready.
     pub(super) fn outlook(&self) -> Outlook {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let misses = view
             .nodes
             .iter()
@@ -243,12 +243,12 @@ impl Gossip {
     }
 
     /// Returns the peers that agree on the membership but have a different layout.
-    pub fn disputed(&self) -> Vec<NodeId> {
+    pub(crate) fn disputed(&self) -> Vec<NodeId> {
         self.disputed.lock().iter().copied().collect()
     }
 
     /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
-    pub fn met(&self, peer: NodeId) {
+    pub(crate) fn met(&self, peer: NodeId) {
         self.core.coordinator.uptimes().doubt(peer);
         self.liveness
             .detector()
@@ -257,7 +257,7 @@ impl Gossip {
     }
 
     /// Records that a link to `peer` broke. The peer may still be live, so it is pinged at once.
-    pub fn broke(&self, peer: NodeId) {
+    pub(crate) fn broke(&self, peer: NodeId) {
         self.liveness.doubt(peer, Doubt::Unanswered);
     }
 

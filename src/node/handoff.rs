@@ -106,7 +106,7 @@ impl Handoff {
     }
 
     /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
-    pub async fn hand_off_hints(&self) -> u64 {
+    pub(crate) async fn hand_off_hints(&self) -> u64 {
         loop {
             let kept = self.core.replica().hints().stats();
             if !kept
@@ -121,7 +121,7 @@ impl Handoff {
 
     /// Whether an owner's hints can be delivered: the owner is live, or it has left and the current owners receive them.
     fn takes_hints(&self, owner: NodeId) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
     }
 
@@ -163,7 +163,7 @@ impl Handoff {
         });
         self.core
             .coordinator
-            .throttle
+            .throttle()
             .take_rows(Work::Repair, rows, bytes)
             .await;
         // Send all hints in order before waiting for any response.
@@ -171,7 +171,7 @@ impl Handoff {
             .into_iter()
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
-        let time_limit = timeouts::node::hint_delivery(self.core.coordinator.timeout);
+        let time_limit = timeouts::node::hint_delivery(self.core.coordinator.timeout());
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // If this node has become the only owner there are no calls: it has the delta already.
             let answers = self
@@ -191,7 +191,7 @@ impl Handoff {
         owner: NodeId,
         delta: Delta,
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let holders = view.holders(delta.region);
         // The hint's owner may have left, or no longer hold the region. It may also be this node: a future owner is still a
         // stand-in by the old layout.
@@ -260,14 +260,22 @@ impl Handoff {
             // A restore waits for the handoff, and the usual pause would add seconds per region.
             return Duration::ZERO;
         }
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let owns_any = || {
             view.ring
                 .partitions()
                 .iter()
                 .any(|partition| view.owns(partition))
         };
-        if self.core.coordinator.throttle.slice().foreground.is_some() && owns_any() {
+        if self
+            .core
+            .coordinator
+            .throttle()
+            .slice()
+            .foreground
+            .is_some()
+            && owns_any()
+        {
             (took * REST.0).min(REST.1)
         } else {
             Duration::ZERO
@@ -275,7 +283,7 @@ impl Handoff {
     }
 
     fn to_give_back(&self) -> Vec<Region> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let all_live = |region: Region| {
             view.holders(region)
                 .iter()
@@ -295,7 +303,7 @@ impl Handoff {
     /// Whether this node must keep a region: it is a replica of the region, or it coordinates for owners that are not ready and
     /// needs the fetched rows to evaluate commands.
     fn keeps(&self, region: Region) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         view.holds(region)
             || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
     }
@@ -346,7 +354,7 @@ impl Handoff {
 
     /// Returns the live owners of a region with their incarnations, or `None` if they cannot form a write quorum.
     fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let owners = view.holders(region);
         let live = owners
             .iter()
@@ -356,13 +364,14 @@ impl Handoff {
             .map(|owner| (owner.member.id, owner.member.incarnation))
             .collect();
         let votes = live.keys().filter(|owner| view.counts(**owner)).count();
-        let need = usize::from(self.core.coordinator.quorums.write_of(region.db))
+        let need = usize::from(self.core.coordinator.quorums().write_of(region.db))
             .clamp(1, owners.len().max(1));
         (votes >= need).then_some(live)
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
-        let time_limit = timeouts::node::region_pull(self.core.coordinator.timeout, given.timeouts);
+        let time_limit =
+            timeouts::node::region_pull(self.core.coordinator.timeout(), given.timeouts);
         let began = Instant::now();
         let left = owners
             .iter()
@@ -384,7 +393,7 @@ impl Handoff {
 
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
     pub(super) async fn offer(&self, region: Region) -> bool {
-        let view = self.core.coordinator.view.load_full();
+        let view = self.core.coordinator.view().load_full();
         let owners = view
             .ring
             .owners_of(region)
@@ -407,7 +416,8 @@ impl Handoff {
 
     /// Pulls a region that `from` is handing off.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
-        if !self.core.replica().knows(region) || !self.core.coordinator.view.load().holds(region) {
+        if !self.core.replica().knows(region) || !self.core.coordinator.view().load().holds(region)
+        {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
         match self

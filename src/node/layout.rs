@@ -96,13 +96,13 @@ pub enum LayoutRequest {
 
 /// This node's transfer progress in the latest layout change that assigned it new partitions.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Transfer {
+pub(crate) struct Transfer {
     /// The version of the target layout; 0 before the first transfer.
-    pub version: u64,
+    pub(crate) version: u64,
     /// The number of partitions pulled completely.
-    pub partitions: usize,
+    pub(crate) partitions: usize,
     /// The amount of data received, including that of unfinished partitions.
-    pub brought: Brought,
+    pub(crate) brought: Brought,
 }
 
 impl Transfer {
@@ -231,7 +231,7 @@ impl LayoutChanges {
     /// yet.
     fn may_await_large_work(&self) -> bool {
         let coordinator = &self.core.coordinator;
-        coordinator.load().shares() > 0 && coordinator.progress.later(None).is_some()
+        coordinator.load().shares() > 0 && coordinator.progress().later(None).is_some()
     }
 
     /// Waits until no client command is in progress, for at most the peer timeout.
@@ -244,7 +244,7 @@ impl LayoutChanges {
 
     /// Whether the current cluster view reflects the partition ownership in `membership`.
     fn acts_by(&self, membership: &Membership) -> bool {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
@@ -391,7 +391,7 @@ impl LayoutChanges {
                 .collect();
             let coordinator = &self.core.coordinator;
             coordinator.writer().note_inherited(|region| {
-                whole.contains(&region.partition) && !coordinator.view.load().owns_region(region)
+                whole.contains(&region.partition) && !coordinator.view().load().owns_region(region)
             });
             // Report success only after progress. With no owner left nothing above awaits, and the caller would spin.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
@@ -476,7 +476,10 @@ impl LayoutChanges {
     }
 
     /// Previews `edit`: returns the resulting membership, and the parts of the layout that it affects.
-    pub fn suppose(&self, edit: &LayoutRequest) -> Result<(Membership, Vec<Subject>), LayoutError> {
+    pub(crate) fn suppose(
+        &self,
+        edit: &LayoutRequest,
+    ) -> Result<(Membership, Vec<Subject>), LayoutError> {
         let mut next = self.members.membership();
         next.settle_on(next.settled());
         let subjects = self.note_edit(&mut next, edit)?;
@@ -490,7 +493,7 @@ impl LayoutChanges {
     }
 
     /// Discards the staged changes.
-    pub fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
+    pub(crate) fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
         self.decide(|next| {
             next.revert();
             Ok(())
@@ -615,7 +618,7 @@ impl LayoutChanges {
             .get(&id)
             .map(|member| member.name.clone())
             .unwrap_or_default();
-        if id == self.core.me || self.core.coordinator.view.load().is_live(id) {
+        if id == self.core.me || self.core.coordinator.view().load().is_live(id) {
             return Err(LayoutError::Live { name, id });
         }
         if next.remove(id) {
@@ -647,12 +650,12 @@ impl LayoutChanges {
     }
 
     /// Returns the progress of this node's latest partition transfer.
-    pub fn transfer(&self) -> Transfer {
+    pub(crate) fn transfer(&self) -> Transfer {
         *self.transfer.lock()
     }
 
     /// Whether this node is leaving the cluster.
-    pub fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         let membership = self.members.lock();
         let own = membership.members.get(&self.core.me);
         own.is_some_and(|own| membership.state_of(own) == MemberState::Leaving)

@@ -47,7 +47,7 @@ impl Chores {
     }
 
     /// Starts or stops deleting expired keys. Readers do not see them either way.
-    pub fn set_reaping(&self, enabled: bool) {
+    pub(crate) fn set_reaping(&self, enabled: bool) {
         self.reaping.store(enabled, Ordering::Relaxed);
     }
 
@@ -106,7 +106,7 @@ impl Chores {
         while let Some(row) = from {
             self.core
                 .coordinator
-                .throttle
+                .throttle()
                 .take_rows(Work::Repair, PURGE_BATCH, 0)
                 .await;
             let replica = self.core.replica().clone();
@@ -165,7 +165,7 @@ impl Chores {
             from = step?;
             self.core
                 .coordinator
-                .throttle
+                .throttle()
                 .take_rows(
                     Work::Repair,
                     if from.is_some() { PURGE_BATCH } else { 0 },
@@ -185,7 +185,7 @@ impl Chores {
     pub(super) async fn throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.core.coordinator.throttle.step();
+            self.core.coordinator.throttle().step();
         }
     }
 
@@ -217,9 +217,9 @@ impl Chores {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
             let request = Request::Large(LargeRequest::Progress(
-                coordinator.progress.next_report().await,
+                coordinator.progress().next_report().await,
             ));
-            let view = coordinator.view.load();
+            let view = coordinator.view().load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
             for node in others.filter(|node| coordinator.transfers().lends_to(**node)) {
                 drop(self.core.env.call(*node, &request));

@@ -187,21 +187,21 @@ impl Members {
     }
 
     /// Sets this node's previous incarnation as read from disk; 0 on the first start.
-    pub fn remembers(&self, last_incarnation: u64) {
+    pub(crate) fn remembers(&self, last_incarnation: u64) {
         self.last_incarnation
             .store(last_incarnation, Ordering::Relaxed);
     }
 
     /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
-    pub fn welcomed(&self, membership: &Membership, former: Option<u64>) {
+    pub(crate) fn welcomed(&self, membership: &Membership, former: Option<u64>) {
         self.was_known(former);
         self.learn(membership);
     }
 
     /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
     /// members. The result is empty if all members are live.
-    pub fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
-        let view = self.core.coordinator.view.load();
+    pub(crate) fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
+        let view = self.core.coordinator.view().load();
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
             if let Some(change) = former.clear() {
@@ -238,7 +238,7 @@ impl Members {
     }
 
     /// Ends this node's membership, so that it shuts down and reports `why`.
-    pub fn dismiss(&self, why: &str) {
+    pub(crate) fn dismiss(&self, why: &str) {
         self.depart(Departure::Dismissed(why.to_owned()));
     }
 
@@ -390,7 +390,7 @@ impl Members {
     /// Re-evaluates the liveness and health of all members, and replaces the cluster view if anything changed.
     pub(super) fn refresh(&self, members_changed: bool) {
         let membership = self.membership.lock();
-        let old = self.core.coordinator.view.load_full();
+        let old = self.core.coordinator.view().load_full();
         let own = self.core.health();
         let opinion = {
             let detector = self.liveness.detector();
@@ -644,14 +644,14 @@ fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
 
 /// A peer's liveness and health as this node sees them: see [`Standing`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PeerStatus {
+pub(crate) struct PeerStatus {
     live: bool,
     health: Health,
     via: Option<NodeId>,
 }
 
 /// Returns the status of every member, using `own` for this node and `others` for its peers.
-pub fn standings(
+pub(crate) fn standings(
     membership: &Membership,
     me: NodeId,
     own: Health,

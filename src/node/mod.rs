@@ -27,27 +27,28 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{
-    BackupCoverage, BackupError, BackupInventory, BackupStage, BackupStatus, Backups, LastBackup,
-    Listing,
+pub(crate) use self::backup::{
+    BackupCoverage, BackupError, BackupInventory, BackupStatus, Backups, Listing,
 };
-pub use self::catch_up::CatchUp;
-pub use self::current::CurrentNode;
-pub use self::describe::{Describes, NoDescription};
-pub use self::eviction::{DiskFigures, Evictor};
-pub use self::gossip::Gossip;
-pub use self::handoff::Handoff;
-pub use self::layout::{LayoutChanges, LayoutError, LayoutRequest, Transfer};
-pub use self::loops::Chores;
-pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
-pub use self::replacement::{StoreKept, check_other_owners};
-pub use self::shared::NodeCore;
-pub use self::watch::Liveness;
+pub(crate) use self::catch_up::CatchUp;
+pub(crate) use self::current::CurrentNode;
+pub(crate) use self::describe::Describes;
+pub(crate) use self::eviction::{DiskFigures, Evictor};
+pub(crate) use self::gossip::Gossip;
+pub(crate) use self::handoff::Handoff;
+pub use self::layout::LayoutRequest;
+pub(crate) use self::layout::{LayoutChanges, LayoutError};
+pub(crate) use self::loops::Chores;
+pub(crate) use self::membership::Members;
+pub use self::membership::{MEMBERSHIP_KEY, Reception};
+pub(crate) use self::replacement::{StoreKept, check_other_owners};
+pub(crate) use self::shared::NodeCore;
+pub(crate) use self::watch::Liveness;
 
 use self::missed_updates::MissedUpdates;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
-pub use self::verify::{SyncSchedule, SyncStatus, Unverified};
+pub(crate) use self::verify::{SyncSchedule, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
@@ -178,8 +179,8 @@ impl Node {
             options.peer_timeout,
         );
         if alone {
-            coordinator.replica.identity().prove();
-            let partitions = coordinator.replica.partitions();
+            coordinator.replica().identity().prove();
+            let partitions = coordinator.replica().partitions();
             partitions
                 .iter()
                 .for_each(|at| coordinator.terms().set_authoritative_alone(at));

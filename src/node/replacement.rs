@@ -15,7 +15,7 @@ use crate::ring::Ring;
 
 /// Why a damaged store is kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StoreKept {
+pub(crate) enum StoreKept {
     /// The layout gives some keys no other owner.
     #[error("this node is the only owner of some keys")]
     SoleOwner,
@@ -31,7 +31,7 @@ pub enum StoreKept {
 }
 
 /// Checks that every region that `me` owns has another owner.
-pub fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), StoreKept> {
+pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), StoreKept> {
     let ring = Ring::new(membership.in_force().layout);
     let is_other = |id: &NodeId| {
         let member = membership.members.get(id);
@@ -57,11 +57,11 @@ impl Node {
     /// `is_in_the_way` means that the damage keeps failing reads, and with them the syncs that would copy the data. Either of two
     /// conditions then suffices: intact owners have all data, or this node is next in order and every write reached a second
     /// node.
-    pub async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
+    pub(crate) async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
         check_other_owners(&self.membership(), self.me)?;
         // Exchange health states first, so that of two damaged nodes at least one knows of the other.
         self.gossip.ping_all().await;
-        let view = self.coordinator.view.load_full();
+        let view = self.coordinator.view().load_full();
         let mut awaited = co_owners(&view);
         awaited.retain(|id| !(is_intact(&view, *id) || view.counts(*id) && *id > self.me));
         let is_turn = awaited.is_empty();
@@ -80,14 +80,14 @@ impl Node {
             }
             let has_second_copy = trusts_quorums
                 && !sources.is_empty()
-                && self.coordinator.quorums.write_of(region.db) > 1;
+                && self.coordinator.quorums().write_of(region.db) > 1;
             if !has_second_copy && !self.is_held_by(&sources, region).await {
                 return Err(StoreKept::OnlyCopy(region));
             }
         }
         // Check again: another owner may have found damage meanwhile, and assumed that this node keeps its store.
         self.gossip.ping_all().await;
-        let now = self.coordinator.view.load();
+        let now = self.coordinator.view().load();
         let state = |view: &ClusterView, id| (view.counts(id), is_intact(view, id));
         let changed = co_owners(&now)
             .into_iter()
@@ -96,8 +96,8 @@ impl Node {
     }
 
     /// Whether there are other owners, and all of them are ready.
-    pub fn are_other_owners_intact(&self) -> bool {
-        let view = self.coordinator.view.load();
+    pub(crate) fn are_other_owners_intact(&self) -> bool {
+        let view = self.coordinator.view().load();
         co_owners(&view).into_iter().all(|id| is_intact(&view, id))
             && check_other_owners(&self.membership(), self.me).is_ok()
     }

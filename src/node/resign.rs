@@ -31,13 +31,13 @@ impl Resignation {
 
 impl Node {
     /// Hands coordination over to peers where possible. This node then forwards new commands to them.
-    pub async fn resign(self: &Arc<Self>) {
+    pub(crate) async fn resign(self: &Arc<Self>) {
         self.resignation.given.store(true, Ordering::Relaxed);
         self.gossip.ping_all().await;
     }
 
     /// Waits, up to a time limit, until peers stop forwarding commands and all forwarded commands are answered.
-    pub async fn drain_forwarded_commands(&self) {
+    pub(crate) async fn drain_forwarded_commands(&self) {
         let Resignation {
             begun, answered, ..
         } = &self.resignation;

@@ -69,7 +69,7 @@ impl NodeCore {
     }
 
     pub fn replica(&self) -> &Arc<Replica> {
-        &self.coordinator.replica
+        &self.coordinator.replica()
     }
 
     pub fn options(&self) -> &NodeOptions {
@@ -81,7 +81,7 @@ impl NodeCore {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
         // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
         let is_damaged =
-            self.replica().damage().concerns_store() && !self.coordinator.view.load().is_alone();
+            self.replica().damage().concerns_store() && !self.coordinator.view().load().is_alone();
         may && !is_damaged && self.replica().intake().takes(Intake::All)
     }
 
@@ -107,7 +107,7 @@ impl NodeCore {
     }
 
     /// Whether this node has handed coordination over to peers in order to shut down.
-    pub fn has_resigned(&self) -> bool {
+    pub(crate) fn has_resigned(&self) -> bool {
         self.resignation.is_given()
     }
 
@@ -116,15 +116,15 @@ impl NodeCore {
     }
 
     /// Whether this node has peers and none of them is live.
-    pub fn is_isolated(&self) -> bool {
-        let view = self.coordinator.view.load();
+    pub(crate) fn is_isolated(&self) -> bool {
+        let view = self.coordinator.view().load();
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }
 
     /// All other members.
     pub(super) fn others(&self) -> Vec<NodeId> {
         self.coordinator
-            .view
+            .view()
             .load()
             .nodes
             .keys()
@@ -134,7 +134,7 @@ impl NodeCore {
     }
 
     pub(super) fn others_live(&self, but: NodeId) -> Vec<NodeId> {
-        let view = self.coordinator.view.load();
+        let view = self.coordinator.view().load();
         self.others()
             .into_iter()
             .filter(|id| *id != but && view.is_live(*id))
@@ -152,7 +152,7 @@ impl NodeCore {
 
     pub(super) fn name_of(&self, id: NodeId) -> String {
         self.coordinator
-            .view
+            .view()
             .load()
             .nodes
             .get(&id)

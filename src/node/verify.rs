@@ -57,19 +57,19 @@ pub struct SyncStatus {
     /// The number of pairs not compared within two periods.
     pub overdue: usize,
     /// The number of overdue pairs whose other owner is live.
-    pub overdue_live: usize,
+    pub(crate) overdue_live: usize,
     /// The least recently compared pair; `None` if this node shares no partition.
     pub oldest: Option<Unverified>,
     /// The pair compared longest ago among those whose other owner is live.
     pub oldest_live: Option<Unverified>,
     /// The peer being compared with now, and how many partitions.
-    pub running: Option<(NodeId, usize)>,
+    pub(crate) running: Option<(NodeId, usize)>,
     /// How many pairs an operator asked for that have not been compared yet.
     pub wanted: usize,
 }
 
 impl Verified {
-    pub fn new() -> Verified {
+    pub(crate) fn new() -> Verified {
         Verified {
             began: Instant::now(),
             state: Mutex::default(),
@@ -131,7 +131,7 @@ impl SyncSchedule {
     fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
         let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
         let wanted = self.verified.state.lock().wanted.clone();
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let mut due = self.sync_pairs();
         due.retain(|pair| {
             view.is_live(pair.peer)
@@ -177,7 +177,7 @@ impl SyncSchedule {
 
     /// Every pair of a partition of this node and another owner of it.
     pub fn sync_pairs(&self) -> Vec<Unverified> {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let mine = view
             .ring
             .partitions()
@@ -199,7 +199,7 @@ impl SyncSchedule {
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.core.options.sync_interval;
         let pairs = self.sync_pairs();
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
             pairs.max_by_key(|pair| pair.age).copied()
         };

@@ -29,7 +29,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub fn new(timeout: Duration) -> Arc<Watch> {
+    pub(crate) fn new(timeout: Duration) -> Arc<Watch> {
         Arc::new(Watch {
             detector: Mutex::new(Detector::new(timeout)),
             started: Instant::now(),
@@ -55,7 +55,7 @@ impl Watch {
 /// detector.
 pub(super) struct Watched {
     pub env: Arc<dyn Env>,
-    pub watch: Arc<Watch>,
+    pub(crate) watch: Arc<Watch>,
     /// How long a call may go unanswered before the peer becomes suspect.
     pub timeout: Duration,
 }
@@ -240,8 +240,8 @@ impl Liveness {
     }
 
     /// Whether every live peer also considers this node live.
-    pub fn is_known_to_all(&self) -> bool {
-        let view = self.core.coordinator.view.load();
+    pub(crate) fn is_known_to_all(&self) -> bool {
+        let view = self.core.coordinator.view().load();
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core

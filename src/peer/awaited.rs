@@ -11,17 +11,17 @@ use crate::base::kind::Kind;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Awaited {
     /// The client's id among the blocked clients of its node.
-    pub waiter: u64,
+    pub(crate) waiter: u64,
     pub db: Db,
     /// The client waits for any of these keys.
     pub keys: Vec<Bytes>,
     /// The type that a key must have to wake the client; `None` wakes it on any change.
     pub kind: Option<Kind>,
     /// Whether the client is already queued, and waits again after being woken.
-    pub again: bool,
+    pub(crate) again: bool,
     /// A hash of the wait condition: clients with equal hashes either all find data or all find none. Version 0.2.0 cannot decode
     /// it.
-    pub question: Option<u128>,
+    pub(crate) question: Option<u128>,
 }
 
 const AGAIN: u8 = 1;

@@ -16,7 +16,7 @@ pub struct ChangeBatch(pub(super) Bytes);
 
 /// A [`ChangeBatch`] that is being filled.
 #[derive(Debug, Default)]
-pub struct BatchWriter {
+pub(crate) struct BatchWriter {
     encoded: BytesMut,
     count: u32,
 }
@@ -27,13 +27,13 @@ pub struct Acknowledgement {
     /// How many changes were read.
     pub count: u32,
     /// Sorted by the index of the change in the batch.
-    pub exceptions: Vec<(u32, Exception)>,
+    pub(crate) exceptions: Vec<(u32, Exception)>,
 }
 
 messages! {
     /// The result of a batched change, if it is not a plain acknowledgement.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-    pub enum Exception: "exception" {
+    pub(crate) enum Exception: "exception" {
         /// See [`Response::Deposed`].
         1 => Deposed(term: Term),
         /// See [`Response::Conflict`].
@@ -49,7 +49,7 @@ messages! {
 
 impl BatchWriter {
     /// Appends a change, and returns its index in the batch.
-    pub fn push(&mut self, change: &Request) -> u32 {
+    pub(crate) fn push(&mut self, change: &Request) -> u32 {
         let out = &mut self.encoded;
         if out.is_empty() {
             out.reserve(4096);
@@ -64,11 +64,11 @@ impl BatchWriter {
     }
 
     /// Returns the encoded size of the batch.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    pub fn finish(self) -> ChangeBatch {
+    pub(crate) fn finish(self) -> ChangeBatch {
         ChangeBatch(self.encoded.freeze())
     }
 }
@@ -89,7 +89,7 @@ impl ChangeBatch {
 
 impl Acknowledgement {
     /// Returns the exception for the change at this index, or `None` for a plain acknowledgement.
-    pub fn exception(&self, number: u32) -> Option<Exception> {
+    pub(crate) fn exception(&self, number: u32) -> Option<Exception> {
         if number >= self.count {
             return Some(Exception::Refused);
         }
@@ -118,7 +118,7 @@ impl Codec for Acknowledgement {
 
 impl Exception {
     /// Converts the response to a change into an exception, or `None` for a plain acknowledgement.
-    pub fn of(response: &Response) -> Option<Exception> {
+    pub(crate) fn of(response: &Response) -> Option<Exception> {
         match response {
             Response::Done => None,
             Response::Deposed(term) => Some(Exception::Deposed(*term)),

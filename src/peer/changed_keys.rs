@@ -18,7 +18,7 @@ pub struct ChangedKeys {
 #[derive(Debug, Clone)]
 pub struct KeyLogPage {
     /// The digest of the live nodes and coordinators that the node sees.
-    pub routing: u64,
+    pub(crate) routing: u64,
     /// The log entries after the requested position. `None` if any key may have changed.
     pub changes: Option<Vec<ChangedKeys>>,
     /// The position to ask for next.

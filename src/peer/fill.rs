@@ -8,15 +8,15 @@ pub struct FillReport {
     /// The size of the regions that the reporting node owns.
     pub data: u64,
     /// The part of `data` that the requester coordinates.
-    pub yours: u64,
+    pub(crate) yours: u64,
     /// The reporting node's `max-data` setting.
-    pub max_data: Option<u64>,
+    pub(crate) max_data: Option<u64>,
     /// How much data fits on the disk; `None` until the disk is nearly full.
-    pub disk_bound: Option<u64>,
+    pub(crate) disk_bound: Option<u64>,
     /// How much clients may write before the disk is too full for writes; `None` if waiting for eviction would not help.
-    pub disk_space: Option<u64>,
+    pub(crate) disk_space: Option<u64>,
     /// Whether the reporting node has no key that it could evict for a node above its limit.
-    pub is_exhausted: bool,
+    pub(crate) is_exhausted: bool,
 }
 
 wire!(struct FillReport { data, yours, max_data, disk_bound, disk_space, is_exhausted });

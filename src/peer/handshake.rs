@@ -35,7 +35,7 @@ pub const VERSION: u16 = 2;
 
 const MAGIC: u32 = 0x5244_594e; // "RDYN"
 
-pub const NONCE_BYTES: usize = 16;
+pub(crate) const NONCE_BYTES: usize = 16;
 
 /// A proof of knowing the secret.
 pub type Proof = [u8; 32];
@@ -234,7 +234,11 @@ impl HandshakeStep {
 
 impl Hello {
     /// Returns the reason to refuse the dialler, if its version, cluster name or cluster id is incompatible.
-    pub fn objection(&self, cluster_name: &str, cluster: Option<ClusterId>) -> Option<Objection> {
+    pub(crate) fn objection(
+        &self,
+        cluster_name: &str,
+        cluster: Option<ClusterId>,
+    ) -> Option<Objection> {
         if self.version.abs_diff(VERSION) > 1 {
             return Some(Objection::Version(self.version));
         }
@@ -256,13 +260,13 @@ impl Hello {
     }
 
     /// Whether the dialler verifies the acceptor's id itself.
-    pub fn checks_identity(&self) -> bool {
+    pub(crate) fn checks_identity(&self) -> bool {
         self.member.features & IDENTITY != 0
     }
 
     /// Whether a dialler of version 0.2.0 may have intended a member other than `me`. It sends only a name, and two members can
     /// share a name, since the default name depends on the port.
-    pub fn is_misdirected(&self, membership: &Membership, me: NodeId) -> bool {
+    pub(crate) fn is_misdirected(&self, membership: &Membership, me: NodeId) -> bool {
         let meant = membership
             .present()
             .filter(|it| it.name == self.seeks && it.id != self.member.id);
@@ -271,7 +275,7 @@ impl Hello {
 
     /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
     /// address.
-    pub fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
+    pub(crate) fn claims(&self, cluster_name: &str, cluster: ClusterId, name: &str) -> bool {
         self.cluster.is_some_and(|theirs| theirs != cluster)
             && self.cluster_name == cluster_name
             && self.seeks == name
@@ -279,7 +283,7 @@ impl Hello {
 }
 
 /// Checks that the `sender` of a welcome with these members is the `expected` one: see rule 15 (identity).
-pub fn check_sender(
+pub(crate) fn check_sender(
     membership: &Membership,
     sender: Option<NodeId>,
     expected: NodeId,
@@ -296,7 +300,7 @@ pub fn check_sender(
 
 /// Extracts the node id from a 0.2.0 response to [`super::ClusterRequest::Describe`], which ends with the output of
 /// `DYNAMO.NODES`.
-pub fn sender_of_description(description: &Reply) -> Option<NodeId> {
+pub(crate) fn sender_of_description(description: &Reply) -> Option<NodeId> {
     let members = items(items(description).last()?);
     let itself = members
         .iter()
@@ -310,7 +314,7 @@ pub fn sender_of_description(description: &Reply) -> Option<NodeId> {
 ///
 /// An old node does not name itself. It is the `expected` member, or else any of the others, and the records of members
 /// that are down may be outdated. So without an expected member, it is rejected only if all others are too old.
-pub fn objection_to_welcome(
+pub(crate) fn objection_to_welcome(
     membership: &Membership,
     me: NodeId,
     expected: Option<NodeId>,

@@ -20,24 +20,28 @@ mod objection;
 mod parts;
 mod question;
 mod refusal;
-pub mod response;
+pub(crate) mod response;
 mod scripts;
 mod services;
 mod weight;
 
-pub use awaited::Awaited;
-pub use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
-pub use changed_keys::{ChangedKeys, KeyLogPage};
-pub use export::{FeedPlan, FeedStep};
-pub use fill::FillReport;
+pub(crate) use awaited::Awaited;
+pub(crate) use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
+pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
+pub(crate) use export::{FeedPlan, FeedStep};
+pub(crate) use fill::FillReport;
 pub use idempotency::IdempotencyId;
 pub use objection::Objection;
-pub use question::RowQuestion;
+pub(crate) use question::RowQuestion;
 pub use refusal::PeerRefusal;
-pub use response::{Leased, PendingResponse, Response};
+pub use response::Response;
+pub(crate) use response::{Leased, PendingResponse};
 pub use scripts::{FailoverLog, FailoverUpdate};
 pub use services::{
-    Action, Attempt, ClientRequest, ClusterRequest, CommandRequest, CountUpdate, DeltaRequest,
-    FetchRequest, Found, Gathered, LargeRequest, PartState, Query, Request, ServerRequest,
-    StepOptions, StepRequest, StepResponse, SyncRequest, TermRequest, Topic,
+    Action, ClientRequest, ClusterRequest, CommandRequest, DeltaRequest, PartState, Request,
+    StepRequest, StepResponse, SyncRequest, TermRequest,
+};
+pub(crate) use services::{
+    Attempt, CountUpdate, FetchRequest, Found, Gathered, LargeRequest, Query, ServerRequest,
+    StepOptions, Topic,
 };

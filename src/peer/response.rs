@@ -26,7 +26,7 @@ use crate::storage::backup::catalog::CatalogEntry;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leased {
     /// The duration of the leases, measured from the grant.
-    pub ms: u64,
+    pub(crate) ms: u64,
     pub partitions: Vec<Partition>,
 }
 
@@ -189,16 +189,16 @@ impl From<Reply> for Response {
 pub type PendingResponse = BoxFuture<'static, Response>;
 
 /// Responds without waiting.
-pub fn now(response: Response) -> PendingResponse {
+pub(crate) fn now(response: Response) -> PendingResponse {
     ready(response).boxed()
 }
 
 /// Refuses a request without waiting.
-pub fn refuse(why: PeerRefusal) -> PendingResponse {
+pub(crate) fn refuse(why: PeerRefusal) -> PendingResponse {
     now(Response::Refused(why))
 }
 
 /// The response to a request whose work failed.
-pub fn refused(error: impl Display) -> Response {
+pub(crate) fn refused(error: impl Display) -> Response {
     Response::Refused(PeerRefusal::failed(error))
 }

@@ -24,7 +24,7 @@ impl Request {
         }
     }
 
-    pub fn delta_mut(&mut self) -> Option<&mut Delta> {
+    pub(crate) fn delta_mut(&mut self) -> Option<&mut Delta> {
         match self {
             Request::Delta(
                 DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
@@ -34,7 +34,7 @@ impl Request {
     }
 
     /// Returns the single region whose lock the request needs. Returns `None` for forwarded commands, which take their own locks.
-    pub fn region(&self) -> Option<Region> {
+    pub(crate) fn region(&self) -> Option<Region> {
         match self {
             Request::Delta(
                 DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },

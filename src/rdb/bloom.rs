@@ -20,38 +20,38 @@ const CHUNK_BYTES: usize = 128 << 10;
 
 /// The parameters of a scalable Bloom filter, without its bit arrays.
 #[derive(Debug, Clone, PartialEq)]
-pub struct BloomHeader {
-    pub scaling: BloomScaling,
+pub(crate) struct BloomHeader {
+    pub(crate) scaling: BloomScaling,
     /// The sub-filters, oldest first.
-    pub layers: Vec<BloomLayer>,
+    pub(crate) layers: Vec<BloomLayer>,
 }
 
 /// What a filter does when it is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BloomScaling {
+pub(crate) struct BloomScaling {
     /// RedisBloom's flags.
-    pub options: u32,
+    pub(crate) options: u32,
     /// The ratio of a new layer's capacity to that of the last.
-    pub expansion: u32,
+    pub(crate) expansion: u32,
 }
 
 /// One plain Bloom filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct BloomLayer {
+pub(crate) struct BloomLayer {
     /// The size of the bit array.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The number of items added.
-    pub items: u64,
+    pub(crate) items: u64,
     /// The false-positive rate at full capacity.
-    pub error: f64,
+    pub(crate) error: f64,
     /// Derived from the false-positive rate.
-    pub bits_per_item: f64,
+    pub(crate) bits_per_item: f64,
     /// How many bits an item sets.
-    pub hashes: u32,
+    pub(crate) hashes: u32,
     /// The number of items for which the layer is sized.
-    pub capacity: u64,
+    pub(crate) capacity: u64,
     /// If not 0, only this many bits of each hash are used.
-    pub hash_bits: u8,
+    pub(crate) hash_bits: u8,
 }
 
 impl BloomScaling {
@@ -60,7 +60,7 @@ impl BloomScaling {
     const FIXED: u32 = 8;
 
     /// Creates the options that RedisBloom uses for new filters.
-    pub fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
+    pub(crate) fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
         let fixed = if is_fixed { Self::FIXED } else { 0 };
         BloomScaling {
             options: Self::UNROUNDED | Self::WIDE_HASH | fixed,
@@ -69,7 +69,7 @@ impl BloomScaling {
     }
 
     /// Returns whether a full filter rejects items instead of growing.
-    pub fn is_fixed(self) -> bool {
+    pub(crate) fn is_fixed(self) -> bool {
         self.options & Self::FIXED != 0
     }
 
@@ -81,7 +81,7 @@ impl BloomScaling {
 
 impl BloomLayer {
     /// Creates an empty layer. Returns `None` for invalid parameters.
-    pub fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
+    pub(crate) fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
         // The constant is (ln 2)², rounded so that the sizes match RedisBloom's.
         let bits_per_item = -error.ln() / 0.480_453_013_918_201;
         let layer = BloomLayer {
@@ -100,7 +100,7 @@ impl BloomLayer {
     }
 
     /// Returns the number of bits that the layer uses.
-    pub fn modulus(&self) -> u64 {
+    pub(crate) fn modulus(&self) -> u64 {
         if self.hash_bits == 0 {
             self.bytes * 8
         } else {
@@ -131,12 +131,12 @@ fn hashes_for(bits_per_item: f64) -> u32 {
 
 impl BloomHeader {
     /// Sums `figure` over all layers.
-    pub fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
+    pub(crate) fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
         self.layers.iter().map(figure).fold(0, u64::saturating_add)
     }
 
     /// Encodes the header as the first chunk of `BF.SCANDUMP`.
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u64_le(self.total(|layer| layer.items));
         out.put_u32_le(self.layers.len() as u32);
@@ -156,7 +156,7 @@ impl BloomHeader {
     }
 
     /// Reads and checks what [`BloomHeader::encode`] wrote.
-    pub fn decode(chunk: &[u8]) -> Option<BloomHeader> {
+    pub(crate) fn decode(chunk: &[u8]) -> Option<BloomHeader> {
         // Re-encoding the header validates its redundant fields.
         Self::parse(chunk)
             .ok()

@@ -158,7 +158,7 @@ impl<R: Read> Input<R> {
 }
 
 /// Reads the RDB string at offset `at`, and returns it with its end offset.
-pub fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
+pub(crate) fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
     let mut input = Input::new(payload.get(at..)?, MAX_STRING_BYTES as u64);
     Some((input.string().ok()?, at + input.position as usize))
 }

@@ -6,7 +6,7 @@
 //! drops the expiry of hash fields, builds each value in memory and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2
 //! refuses those of Valkey 9, needs a newer Rust than we do, and would parse the payloads of clients in C. Neither writes RDB.
 
-pub mod bloom;
+pub(crate) mod bloom;
 mod foreign;
 mod input;
 mod json_text;
@@ -17,16 +17,17 @@ mod payload;
 mod reader;
 mod stream;
 mod value;
-pub mod write;
+pub(crate) mod write;
 
 use std::fmt;
 use std::io;
 
 use bytes::Bytes;
 
-pub use input::read_string;
-pub use payload::DumpPayload;
-pub use reader::{SnapshotKey, SnapshotReader, SnapshotRecord, is_snapshot};
+pub(crate) use input::read_string;
+pub(crate) use payload::DumpPayload;
+pub use reader::SnapshotReader;
+pub(crate) use reader::{SnapshotKey, SnapshotRecord, is_snapshot};
 
 use crate::base::kind::Kind;
 use crate::base::stream_settings::IdempotencyWindow;
@@ -95,8 +96,8 @@ pub enum Type {
 /// The id of a stream's entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
-    pub ms: u64,
-    pub seq: u64,
+    pub(crate) ms: u64,
+    pub(crate) seq: u64,
 }
 
 impl fmt::Display for StreamId {

@@ -8,8 +8,8 @@ use crate::base::crc64::crc64;
 use crate::base::limits::MAX_STRING_BYTES;
 
 /// A dumped value that is being read.
-pub struct DumpPayload<'a> {
-    pub kind: Type,
+pub(crate) struct DumpPayload<'a> {
+    pub(crate) kind: Type,
     input: Input<&'a [u8]>,
     value: Value,
 }
@@ -17,7 +17,7 @@ pub struct DumpPayload<'a> {
 impl<'a> DumpPayload<'a> {
     /// Checks version and checksum, and returns the bytes before them with the version.
     /// Fails with [`RdbError::Version`] or [`RdbError::Checksum`] only.
-    pub fn verify(payload: &[u8]) -> Result<(&[u8], u16), RdbError> {
+    pub(crate) fn verify(payload: &[u8]) -> Result<(&[u8], u16), RdbError> {
         let (summed, sum) = payload.split_last_chunk().ok_or(RdbError::Checksum)?;
         let (body, version) = summed.split_last_chunk().ok_or(RdbError::Checksum)?;
         let version = u16::from_le_bytes(*version);
@@ -30,7 +30,7 @@ impl<'a> DumpPayload<'a> {
     }
 
     /// Verifies a payload and reads its type. Bytes after the value are ignored, as Redis ignores them.
-    pub fn open(payload: &'a [u8]) -> Result<DumpPayload<'a>, RdbError> {
+    pub(crate) fn open(payload: &'a [u8]) -> Result<DumpPayload<'a>, RdbError> {
         let (body, version) = DumpPayload::verify(payload)?;
         let dialect = Dialect::of(version)?;
         let mut input = Input::new(body, MAX_STRING_BYTES.max(body.len()) as u64);
@@ -43,7 +43,7 @@ impl<'a> DumpPayload<'a> {
         Ok(DumpPayload { kind, input, value })
     }
 
-    pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
+    pub(crate) fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, u64::MAX)
     }
 }

@@ -27,7 +27,7 @@ const END: u8 = 255;
 const PART: u64 = 1 << 20;
 
 /// Returns whether a file that begins with these bytes is a snapshot.
-pub fn is_snapshot(start: &[u8]) -> bool {
+pub(crate) fn is_snapshot(start: &[u8]) -> bool {
     start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
 }
 
@@ -38,7 +38,7 @@ pub struct SnapshotKey {
     pub name: Bytes,
     pub kind: Type,
     /// The expiry time, in Unix milliseconds.
-    pub expires: Option<u64>,
+    pub(crate) expires: Option<u64>,
 }
 
 /// A top-level record of a snapshot.
@@ -91,7 +91,7 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Returns the next item of the current key's value.
-    pub fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
+    pub(crate) fn next_item(&mut self) -> Result<Option<Item>, RdbError> {
         self.value.next(&mut self.input, PART)
     }
 

@@ -9,7 +9,7 @@ mod stream;
 
 use bytes::{BufMut, Bytes};
 
-pub use self::stream::{
+pub(crate) use self::stream::{
     ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter,
 };
 use crate::base::crc64::crc64;
@@ -28,10 +28,10 @@ const AUX: u8 = 250;
 const EXPIRY_MS: u8 = 252;
 const SELECT_DB: u8 = 254;
 /// The last record of a file. The checksum follows it.
-pub const END: u8 = 255;
+pub(crate) const END: u8 = 255;
 
 /// Redis refuses a hash with a field that expires later than this.
-pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
+pub(crate) const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 
 /// The RDB versions that can be written. The discriminant is sent between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -56,14 +56,14 @@ pub enum RdbVersion {
 
 impl RdbVersion {
     /// The names of all versions, for messages.
-    pub const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
+    pub(crate) const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
 
     const ALL: [RdbVersion; 7] = {
         use RdbVersion::*;
         [Redis5, Redis7, Redis72, Redis74, Redis88, Valkey9, Valkey91]
     };
 
-    pub fn from_number(number: u64) -> Option<RdbVersion> {
+    pub(crate) fn from_number(number: u64) -> Option<RdbVersion> {
         RdbVersion::ALL
             .into_iter()
             .find(|version| *version as u64 == number)
@@ -99,11 +99,11 @@ impl RdbVersion {
 }
 
 #[derive(Debug, Clone)]
-pub struct EncodedValue {
+pub(crate) struct EncodedValue {
     /// The oldest RDB version that supports this value's encoding.
-    pub version: RdbVersion,
+    pub(crate) version: RdbVersion,
     /// Whether the value has a listpack that Redis 8.8 and Valkey 9.1 misread.
-    pub has_legacy_listpack: bool,
+    pub(crate) has_legacy_listpack: bool,
     encoding: u8,
     /// The length prefix, which is known only after encoding. It is stored separately to avoid moving a large body.
     prefix: Vec<u8>,
@@ -123,16 +123,16 @@ impl EncodedValue {
         }
     }
 
-    pub fn string(text: Bytes) -> EncodedValue {
+    pub(crate) fn string(text: Bytes) -> EncodedValue {
         EncodedValue::new(STRING, RdbVersion::Redis5, text.len() as u64, text)
     }
 
-    pub fn as_string(&self) -> Option<&Bytes> {
+    pub(crate) fn as_string(&self) -> Option<&Bytes> {
         (self.encoding == STRING).then_some(&self.body)
     }
 
     /// Returns the value as `DUMP` returns it.
-    pub fn payload(&self) -> Bytes {
+    pub(crate) fn payload(&self) -> Bytes {
         seal(
             [&[self.encoding], &self.prefix[..], &self.body].concat(),
             self.version,
@@ -140,7 +140,12 @@ impl EncodedValue {
     }
 
     /// Appends the start of a key's record, and returns the rest of it, which may be large.
-    pub fn put_record(self, out: &mut Vec<u8>, key: &[u8], expires_ms: Option<u64>) -> Bytes {
+    pub(crate) fn put_record(
+        self,
+        out: &mut Vec<u8>,
+        key: &[u8],
+        expires_ms: Option<u64>,
+    ) -> Bytes {
         if let Some(ms) = expires_ms {
             out.push(EXPIRY_MS);
             out.put_u64_le(ms);
@@ -154,7 +159,7 @@ impl EncodedValue {
 
 /// Encodes a list, set, sorted set or hash, element by element.
 #[derive(Debug, Default)]
-pub struct CollectionWriter {
+pub(crate) struct CollectionWriter {
     count: u64,
     body: Vec<u8>,
     /// The encoded length and the expiry of each hash field. One expiring field changes the encoding of all fields.
@@ -163,19 +168,19 @@ pub struct CollectionWriter {
 
 impl CollectionWriter {
     /// Adds an element of a list or a member of a set.
-    pub fn element(&mut self, element: &[u8]) {
+    pub(crate) fn element(&mut self, element: &[u8]) {
         self.count += 1;
         put_string(&mut self.body, element);
     }
 
     /// Adds a member of a sorted set.
-    pub fn scored(&mut self, member: &[u8], score: f64) {
+    pub(crate) fn scored(&mut self, member: &[u8], score: f64) {
         self.element(member);
         self.body.put_f64_le(score);
     }
 
     /// Adds a field of a hash.
-    pub fn field(&mut self, name: &[u8], value: &[u8], expires_ms: Option<u64>) {
+    pub(crate) fn field(&mut self, name: &[u8], value: &[u8], expires_ms: Option<u64>) {
         let start = self.body.len();
         self.element(name);
         put_string(&mut self.body, value);
@@ -186,7 +191,7 @@ impl CollectionWriter {
     }
 
     /// Returns how many fields expire.
-    pub fn expiring_fields(&self) -> u64 {
+    pub(crate) fn expiring_fields(&self) -> u64 {
         self.fields
             .iter()
             .filter(|(_, expiry)| expiry.is_some())
@@ -194,7 +199,7 @@ impl CollectionWriter {
     }
 
     /// Returns the encoded collection. Field expiries are dropped if version `newest` does not support them.
-    pub fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
+    pub(crate) fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
         let earliest = self.fields.iter().filter_map(|(_, expiry)| *expiry).min();
         let encoding = match (kind, earliest) {
             (Kind::List, _) => LIST,
@@ -249,7 +254,7 @@ impl CollectionWriter {
 }
 
 /// Libraries as `FUNCTION DUMP` returns them.
-pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
+pub(crate) fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
     let mut out = Vec::new();
     libraries
         .into_iter()
@@ -258,7 +263,7 @@ pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> 
 }
 
 /// Appends the first bytes of a file.
-pub fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
+pub(crate) fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
     let magic = if version >= RdbVersion::Valkey9 {
         "VALKEY080".to_owned()
     } else {
@@ -268,20 +273,20 @@ pub fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
 }
 
 /// Appends an auxiliary field, such as `redis-ver`.
-pub fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
+pub(crate) fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(AUX);
     put_string(out, name.as_bytes());
     put_string(out, value.as_bytes());
 }
 
 /// Appends a library of functions.
-pub fn put_library(out: &mut Vec<u8>, code: &[u8]) {
+pub(crate) fn put_library(out: &mut Vec<u8>, code: &[u8]) {
     out.push(FUNCTION);
     put_string(out, code);
 }
 
 /// Appends the database of the keys that follow.
-pub fn put_database(out: &mut Vec<u8>, db: u8) {
+pub(crate) fn put_database(out: &mut Vec<u8>, db: u8) {
     out.push(SELECT_DB);
     put_length(out, db.into());
 }

@@ -51,11 +51,11 @@ use crate::storage::{Change, Committer, Space, Ticket};
 
 /// A row's state before and after the change being applied.
 pub(super) struct RowUpdate {
-    pub row: Bytes,
+    pub(crate) row: Bytes,
     token: Token,
-    pub tag: Tag,
-    pub before: Arc<Cell>,
-    pub after: Arc<Cell>,
+    pub(crate) tag: Tag,
+    pub(crate) before: Arc<Cell>,
+    pub(crate) after: Arc<Cell>,
     /// For a head row: whether none of the key's previous element rows stays visible.
     starts_empty: bool,
 }

@@ -11,7 +11,7 @@ use crate::ring::Token;
 /// The number of high token bits that select a counter: the 14 bits of the hash slot, plus two.
 const BITS: u32 = 16;
 
-pub struct Arrivals(Box<[AtomicU32]>);
+pub(crate) struct Arrivals(Box<[AtomicU32]>);
 
 impl Arrivals {
     pub(super) fn new() -> Arrivals {
@@ -28,7 +28,7 @@ impl Arrivals {
     }
 
     /// Returns a number that changes whenever an element of one of these keys arrives from another node.
-    pub fn mark(&self, keys: &[Token]) -> u32 {
+    pub(crate) fn mark(&self, keys: &[Token]) -> u32 {
         let counts = keys.iter().filter_map(|token| self.count(*token));
         counts.fold(0, |sum, count| {
             sum.wrapping_add(count.load(Ordering::SeqCst))

@@ -12,7 +12,7 @@ const VERSION_BYTES: usize = 18;
 
 /// The size totals of a region's rows, or a change in those totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DataSize {
+pub(crate) struct DataSize {
     /// Bytes of the visible head rows.
     head_bytes: i64,
     /// The number of visible element rows, according to the key summaries.
@@ -25,7 +25,7 @@ pub struct DataSize {
 
 impl DataSize {
     /// Returns the fields in the order in which a checkpoint stores them.
-    pub fn sums(&self) -> [i64; 4] {
+    pub(crate) fn sums(&self) -> [i64; 4] {
         [
             self.head_bytes,
             self.visible_elements,
@@ -34,7 +34,7 @@ impl DataSize {
         ]
     }
 
-    pub fn of_sums(
+    pub(crate) fn of_sums(
         [head_bytes, visible_elements, stored_elements, element_bytes]: [i64; 4],
     ) -> DataSize {
         DataSize {
@@ -45,20 +45,20 @@ impl DataSize {
         }
     }
 
-    pub fn stored_elements(&self) -> u64 {
+    pub(crate) fn stored_elements(&self) -> u64 {
         self.stored_elements.try_into().unwrap_or(0)
     }
 
     /// Accounts for a change in a head row's visible versions.
     #[inline]
-    pub fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let (old, new) = (elements(before), elements(after));
         self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
         self.visible_elements += new - old;
     }
 
     /// Accounts for a change in an element row's stored versions.
-    pub fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
         let Some((tag, _)) = RowKey::split(row).filter(|(tag, _)| counts(tag.role())) else {
             return;
@@ -70,7 +70,7 @@ impl DataSize {
     }
 
     #[inline]
-    pub fn add(&mut self, change: &DataSize) {
+    pub(crate) fn add(&mut self, change: &DataSize) {
         self.head_bytes += change.head_bytes;
         self.visible_elements += change.visible_elements;
         self.stored_elements += change.stored_elements;
@@ -78,17 +78,17 @@ impl DataSize {
     }
 
     /// Resets the visible size to zero. Hidden elements stay counted as stored.
-    pub fn hide_all(&mut self) {
+    pub(crate) fn hide_all(&mut self) {
         (self.head_bytes, self.visible_elements) = (0, 0);
     }
 
     /// Bytes of the visible rows.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.with_elements(self.head_bytes, self.visible_elements)
     }
 
     /// Estimates the bytes of one key from its head row.
-    pub fn of_key(&self, row: &[u8], head: &Cell) -> u64 {
+    pub(crate) fn of_key(&self, row: &[u8], head: &Cell) -> u64 {
         self.with_elements(row_bytes(row, head, elements(head)), elements(head))
     }
 

@@ -36,13 +36,13 @@ pub struct HintStats {
     /// The stored size of the hints.
     pub bytes: u64,
     /// The arrival time of the oldest hint, in milliseconds since the epoch; 0 if there is none.
-    pub oldest_ms: u64,
+    pub(crate) oldest_ms: u64,
     /// The number of hints not written since startup because the size limit was reached.
-    pub skipped: u64,
+    pub(crate) skipped: u64,
 }
 
 /// A stored hint: its sequence number, arrival time in milliseconds since the epoch, and delta.
-pub type Hint = (u64, u64, Delta);
+pub(crate) type Hint = (u64, u64, Delta);
 
 /// An encoded hint that is not stored yet.
 pub(super) struct NewHint {
@@ -138,14 +138,14 @@ impl Hints {
     }
 
     /// Stores a hint for `owner` with a delta that this node wrote itself. May be called from the replication callback.
-    pub fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
+    pub(crate) fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         self.submit([], &[], NewHint::new(owner, delta, now))
     }
 
     /// Reads about `limit_bytes` of `owner`'s hints from the store, in order, starting after sequence number `after`. Returns at
     /// least one hint if any remains.
-    pub fn after(
+    pub(crate) fn after(
         &self,
         owner: NodeId,
         after: Option<u64>,
@@ -208,7 +208,7 @@ impl Hints {
     }
 
     /// Returns whether any hint belongs to this partition.
-    pub fn any_in(&self, partition: Partition) -> bool {
+    pub(crate) fn any_in(&self, partition: Partition) -> bool {
         self.inner
             .lock()
             .partitions
@@ -217,7 +217,7 @@ impl Hints {
     }
 
     /// Sets the total size of hints at which no more are written.
-    pub fn set_limit(&self, bytes: u64) {
+    pub(crate) fn set_limit(&self, bytes: u64) {
         self.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 

@@ -49,7 +49,7 @@ const FORMAT: u8 = 2;
 
 /// The key in [`Space::Node`] of the final row of a clean shutdown. Its value is the dot lease's ceiling, which is unique to that
 /// incarnation.
-pub const LAST_KEY: &[u8] = b"last";
+pub(crate) const LAST_KEY: &[u8] = b"last";
 
 /// The persisted identity: actor id, dot lease and shutdown state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,28 +72,28 @@ struct Mark {
 
 /// The startup conditions from which [`Identity::take_up`] chooses the actor and detects data loss.
 #[derive(Debug, Clone, Copy)]
-pub struct Circumstances {
+pub(crate) struct Circumstances {
     /// A random actor id, used if the stored one cannot be reused.
-    pub fresh: ActorId,
+    pub(crate) fresh: ActorId,
     /// Whether the store holds rows. If the mark file is missing, their origin is unknown.
-    pub has_rows: bool,
+    pub(crate) has_rows: bool,
     /// Whether the cluster already knows this node from an earlier run.
-    pub returning: bool,
+    pub(crate) returning: bool,
     /// Whether every write will be synced before it is acknowledged.
-    pub synced: bool,
+    pub(crate) synced: bool,
 }
 
 /// The state of the current actor, from startup or its creation until shutdown or its replacement.
 #[derive(Debug)]
-pub struct ActorIncarnation {
-    pub actor: ActorId,
+pub(crate) struct ActorIncarnation {
+    pub(crate) actor: ActorId,
     /// Every region's dot counter resumes above this value.
-    pub floor: u64,
+    pub(crate) floor: u64,
     /// The inclusive range of counters skipped at startup; empty if the last is below the first.
     /// They were never issued, unless this disk was rolled back.
-    pub skipped: (u64, u64),
+    pub(crate) skipped: (u64, u64),
     /// A number unique to this opening of the store. It is the initial incarnation number of every region.
-    pub nonce: u64,
+    pub(crate) nonce: u64,
     ceiling: AtomicU64,
     proven: AtomicBool,
     doubted: AtomicBool,
@@ -176,7 +176,7 @@ impl Identity {
         self.incarnation.load()
     }
 
-    pub fn actor(&self) -> ActorId {
+    pub(crate) fn actor(&self) -> ActorId {
         self.incarnation().actor
     }
 
@@ -211,7 +211,7 @@ impl Identity {
     }
 
     /// Waits until the actor is proven and not doubted.
-    pub async fn until_trusted(&self) {
+    pub(crate) async fn until_trusted(&self) {
         loop {
             let trusted = self.trusted.notified();
             if self.is_proven() && !self.is_doubted() {
@@ -313,7 +313,7 @@ impl Identity {
     }
 
     /// Returns whether the mark file states that every acknowledged write was synced.
-    pub fn promises_synced(&self) -> bool {
+    pub(crate) fn promises_synced(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
 

@@ -80,12 +80,12 @@ impl IntakeGate {
     }
 
     /// Returns whether the current intake level is at least as permissive as `least`.
-    pub fn takes(&self, least: Intake) -> bool {
+    pub(crate) fn takes(&self, least: Intake) -> bool {
         self.check_takes(least).is_ok()
     }
 
     /// Fails if the replica refuses any changes, or is about to.
-    pub fn check_healthy(&self) -> Result<(), Fault> {
+    pub(crate) fn check_healthy(&self) -> Result<(), Fault> {
         self.check_takes(Intake::All)
     }
 
@@ -114,7 +114,7 @@ impl IntakeGate {
 
     /// Fails if the current intake level is more restrictive than `least`.
     #[inline]
-    pub fn check_takes(&self, least: Intake) -> Result<(), Fault> {
+    pub(crate) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;
         match self.limit() {
             Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),

@@ -18,7 +18,7 @@ use crate::model::intent::{Fence, Intent, Part};
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
 
 /// The keys of fences and intents in [`Space::Node`].
-pub const STEP_KEYS: std::ops::Range<&[u8]> = FENCES..b"stepj";
+pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCES..b"stepj";
 const FENCES: &[u8] = b"stepf";
 const INTENTS: &[u8] = b"stepi";
 
@@ -95,7 +95,7 @@ impl IntentLog {
     }
 
     /// Stores a new coordinator's fences and the intents that they accept, unless a later term is known.
-    pub fn accept_fences(
+    pub(crate) fn accept_fences(
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
@@ -180,7 +180,7 @@ impl IntentLog {
     }
 
     /// Returns the region's latest locally stored fence.
-    pub fn fence(&self, region: Region) -> Option<Fence> {
+    pub(crate) fn fence(&self, region: Region) -> Option<Fence> {
         self.state.lock().fences.get(&region).cloned()
     }
 

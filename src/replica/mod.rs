@@ -57,54 +57,50 @@ use crate::model::{Changed, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};
 
-pub use self::arrivals::Arrivals;
+pub(crate) use self::arrivals::Arrivals;
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
 use self::doubt::delta_names_unissued;
 use self::hints::NewHint;
-pub use self::hints::{Hint, HintStats, Hints};
-pub use self::identity::{Identity, LAST_KEY};
-pub use self::intake::{Intake, IntakeGate};
-pub use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
+pub(crate) use self::hints::{HintStats, Hints};
+pub(crate) use self::identity::{Identity, LAST_KEY};
+pub(crate) use self::intake::{Intake, IntakeGate};
+pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::Access;
-pub use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
-pub use self::new_siblings::NewSiblings;
-pub use self::observer::{ObservedRow, RowObserver};
-pub use self::open::{Options, ReplicaOpenError};
-pub use self::pages::load_stored;
-pub use self::pages::{NewBlob, Pages, Prepared};
+pub(crate) use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
+pub(crate) use self::new_siblings::NewSiblings;
+pub(crate) use self::observer::{ObservedRow, RowObserver};
+pub use self::open::Options;
+pub(crate) use self::open::ReplicaOpenError;
+pub(crate) use self::pages::{Pages, Prepared, load_stored};
 use self::policy_switch::PolicySwitch;
-pub use self::read::RowReader;
-pub use self::read::backup::{Copied, CopiedRows};
-pub use self::read::shown::Hiding;
-pub use self::read::walk::ScannedKey;
-pub use self::reclaim::Reclaimer;
-pub use self::reclaim::expiry_index::ExpirySum;
-pub use self::reclaim::forget::Pinned;
+pub(crate) use self::read::RowReader;
+pub(crate) use self::read::backup::{Copied, CopiedRows};
+pub(crate) use self::read::shown::Hiding;
+pub(crate) use self::reclaim::expiry_index::ExpirySum;
+pub(crate) use self::reclaim::forget::Pinned;
 use self::reclaim::forget::Pins;
-pub use self::reclaim::sweep::Expired;
+pub(crate) use self::reclaim::sweep::Expired;
 use self::reclaim::value_space::Overgrown;
-pub use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
+pub(crate) use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
 use self::region::RegionState;
-pub use self::region::Tally;
-pub use self::region_table::Busy;
+pub(crate) use self::region::Tally;
+pub(crate) use self::region_table::Busy;
 use self::region_table::RegionTable;
 use self::stamps::Stamps;
-pub use self::step::{StepCommit, StepEvaluator, StepScope};
-pub use self::sync::AntiEntropy;
+pub(crate) use self::step::StepScope;
 pub use self::sync::compare::LeafRows;
-pub use self::sync::damaged_values::LargeRows;
+pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
-pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::pulling::Pulling;
 pub use self::sync::range_digests::{
-    Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings,
-    described_row_count,
+    Comparison, Described, Next, RangeFindings, described_row_count,
 };
+pub(crate) use self::sync::range_digests::{KeyRange, PageEnd, RangeContents};
 pub use self::sync::region_snapshot::Snapshot;
-pub use self::sync::weight::{ROW_COST, weigh};
-pub use self::tap::{Tap, TapError, Taps};
-pub use self::terms::{TERM_KEYS, TermTable};
+pub(crate) use self::sync::weight::{ROW_COST, weigh};
+pub(crate) use self::tap::{Tap, TapError, Taps};
+pub(crate) use self::terms::{TERM_KEYS, TermTable};
 
 /// This node's rows, and the components that guard and observe their changes.
 ///
@@ -156,10 +152,10 @@ pub struct Commit<S> {
 #[derive(Debug, Clone)]
 pub struct Applied {
     /// Pass this to [`Committer::wait`] to wait until the delta is stored, even if it was a duplicate.
-    pub ticket: Ticket,
+    pub(crate) ticket: Ticket,
     /// Rows that missed an earlier update and may still hold a version that it replaced. They must be fetched from the sender
     /// immediately. See rule 11 (missed updates).
-    pub missed_updates: Vec<bytes::Bytes>,
+    pub(crate) missed_updates: Vec<bytes::Bytes>,
     /// Whether a row of a conditional delta has a version that its command had not seen. See rule 7 (terms).
     pub conflict: bool,
 }
@@ -203,35 +199,35 @@ impl Replica {
     }
 
     /// Returns the storage for large values.
-    pub fn pages(&self) -> &Arc<Pages> {
+    pub(crate) fn pages(&self) -> &Arc<Pages> {
         &self.pages
     }
 
-    pub fn long_work(&self) -> &LongWork {
+    pub(crate) fn long_work(&self) -> &LongWork {
         &self.long_work
     }
 
     /// Returns whether accessing these keys would have to wait for a slow operation. May itself block briefly.
-    pub fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+    pub(crate) fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.knows(region) && self.regions.is_held(region, keys)
     }
 
-    pub fn arrivals(&self) -> &Arrivals {
+    pub(crate) fn arrivals(&self) -> &Arrivals {
         &self.arrivals
     }
 
     /// Returns the registry of taps, which record changed keys for Redis replicas.
-    pub fn taps(&self) -> &Taps {
+    pub(crate) fn taps(&self) -> &Taps {
         &self.taps
     }
 
-    pub fn new_siblings(&self) -> &NewSiblings {
+    pub(crate) fn new_siblings(&self) -> &NewSiblings {
         &self.new_siblings
     }
 
     /// Changes the fsync policy. A weaker policy must first be recorded on disk, so it may take effect only at the next
     /// [`Replica::tend`].
-    pub fn set_sync_policy(&self, policy: SyncPolicy) {
+    pub(crate) fn set_sync_policy(&self, policy: SyncPolicy) {
         self.policy.set(policy);
     }
 
@@ -251,25 +247,25 @@ impl Replica {
         Ok(())
     }
 
-    pub fn row_cache(&self) -> &RowCache {
+    pub(crate) fn row_cache(&self) -> &RowCache {
         &self.row_cache
     }
 
-    pub fn access_stats(&self) -> &AccessStats {
+    pub(crate) fn access_stats(&self) -> &AccessStats {
         self.row_cache.access_stats()
     }
 
     /// Returns a row's contribution to the digest of its key.
-    pub fn row_hash(&self, row: &[u8], cell: &Cell) -> u128 {
+    pub(crate) fn row_hash(&self, row: &[u8], cell: &Cell) -> u128 {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    pub fn actor(&self) -> ActorId {
+    pub(crate) fn actor(&self) -> ActorId {
         self.identity.actor()
     }
 
     /// Returns the key and cluster id that authenticate clients' causal contexts.
-    pub fn sealer(&self) -> &Sealer {
+    pub(crate) fn sealer(&self) -> &Sealer {
         &self.sealer
     }
 
@@ -284,7 +280,7 @@ impl Replica {
 
     /// Like [`Replica::view`], but `read` may be restarted: if it runs long, and after each batch of counting a large collection
     /// for its first access by rank.
-    pub fn view_keys<T>(
+    pub(crate) fn view_keys<T>(
         &self,
         (region, demand): (Region, Demand),
         now: u64,
@@ -340,7 +336,7 @@ impl Replica {
 
     /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `admit` runs each time the
     /// keys are acquired, and may refuse the command.
-    pub fn update_keys<T, S, E: From<Fault>>(
+    pub(crate) fn update_keys<T, S, E: From<Fault>>(
         &self,
         (region, demand): (Region, Demand),
         now: u64,
@@ -465,7 +461,7 @@ impl Replica {
     }
 
     /// Applies deltas of one region in order, under one lock. Each delta is paired with whether it is conditional.
-    pub fn apply_all<'d>(
+    pub(crate) fn apply_all<'d>(
         &self,
         region: Region,
         deltas: impl Iterator<Item = (&'d Delta, bool)> + Clone,
@@ -555,7 +551,7 @@ impl Replica {
     }
 
     /// Returns the commit ticket of a region's latest change.
-    pub fn submitted(&self, region: Region) -> Ticket {
+    pub(crate) fn submitted(&self, region: Region) -> Ticket {
         self.regions
             .existing_beside(region)
             .map(|state| state.last)
@@ -571,7 +567,7 @@ impl Replica {
     }
 
     /// Returns the number of expiring keys in a region, and the sum of their deadlines.
-    pub fn ends(&self, region: Region) -> ExpirySum {
+    pub(crate) fn ends(&self, region: Region) -> ExpirySum {
         self.regions
             .existing_beside(region)
             .map(|state| state.expiry_index.sum())
@@ -590,7 +586,7 @@ impl Replica {
 
     /// Backpressure: waits while the commit queue is over its limit. Call it before accepting more
     /// work.
-    pub async fn keep_up(&self) {
+    pub(crate) async fn keep_up(&self) {
         while self.is_behind() {
             // Ignore a commit failure here: the next write reports it.
             let _ = self.committer.wait(self.committer.last()).await;
@@ -598,12 +594,12 @@ impl Replica {
     }
 
     /// Returns whether [`Replica::keep_up`] would wait.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.committer.over_limit() && !self.committer.has_failed()
     }
 
     /// Installs the check for regions that a script has held for too long. Call it once.
-    pub fn set_busy(&self, busy: Busy) {
+    pub(crate) fn set_busy(&self, busy: Busy) {
         self.regions.set_busy(busy);
     }
 }

@@ -10,16 +10,16 @@ const MOST_NEW_SIBLINGS: usize = 1_000;
 
 /// The head rows of keys that have just gained siblings.
 #[derive(Default)]
-pub struct NewSiblings(Mutex<Vec<(Region, Bytes)>>);
+pub(crate) struct NewSiblings(Mutex<Vec<(Region, Bytes)>>);
 
 impl NewSiblings {
     /// Removes and returns the rows recorded since the last call.
-    pub fn take(&self) -> Vec<(Region, Bytes)> {
+    pub(crate) fn take(&self) -> Vec<(Region, Bytes)> {
         std::mem::take(&mut *self.0.lock())
     }
 
     /// Records a head row, unless the list is full.
-    pub fn note(&self, region: Region, row: &Bytes) {
+    pub(crate) fn note(&self, region: Region, row: &Bytes) {
         let mut rows = self.0.lock();
         if rows.len() < MOST_NEW_SIBLINGS {
             rows.push((region, row.clone()));

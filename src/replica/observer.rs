@@ -12,10 +12,10 @@ use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 
 /// A row's key, and its cell before and after a change.
-pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
+pub(crate) type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
 
 /// Observes changes to client databases. It is called while the keys are locked, so any later read sees the change.
-pub trait RowObserver: Send + Sync {
+pub(crate) trait RowObserver: Send + Sync {
     /// Called before rows of a region gain or lose versions.
     fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
 
@@ -31,7 +31,7 @@ pub(super) struct ObserverSlot {
 
 impl ObserverSlot {
     #[inline]
-    pub fn note_rows(&self, region: Region, updates: &[RowUpdate]) {
+    pub(crate) fn note_rows(&self, region: Region, updates: &[RowUpdate]) {
         if self.is_set.load(Ordering::SeqCst) {
             self.show_rows(region, updates);
         }
@@ -51,7 +51,7 @@ impl ObserverSlot {
         }
     }
 
-    pub fn note_region(&self, region: Region) {
+    pub(crate) fn note_region(&self, region: Region) {
         if let Some(observer) = self.of(region) {
             observer.region_changes(region);
         }
@@ -64,7 +64,7 @@ impl ObserverSlot {
 }
 
 impl Replica {
-    pub fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
+    pub(crate) fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
         let mut slot = self.observer.observer.write();
         self.observer
             .is_set

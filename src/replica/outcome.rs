@@ -27,7 +27,7 @@ impl Replica {
     }
 
     /// Returns an upper bound on the dots that this node's actor has issued in a region.
-    pub fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
+    pub(crate) fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
         let state = self.regions.existing_for(region, &KeySet::default)?;
         let incarnation = self.identity.incarnation();
         let counter = state
@@ -37,7 +37,7 @@ impl Replica {
     }
 
     /// Returns whether another actor's change may have reached a region since this node issued `dot`.
-    pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
+    pub(crate) fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
             .existing_beside(region)
             .is_none_or(|state| state.has_learned_since(dot))

@@ -17,7 +17,7 @@ pub(super) struct PolicySwitch {
 }
 
 impl PolicySwitch {
-    pub fn new(identity: Arc<Identity>, committer: Committer) -> PolicySwitch {
+    pub(crate) fn new(identity: Arc<Identity>, committer: Committer) -> PolicySwitch {
         PolicySwitch {
             identity,
             committer,
@@ -26,7 +26,7 @@ impl PolicySwitch {
     }
 
     /// Applies `policy` immediately or, if it weakens the durability recorded on disk, at the next [`PolicySwitch::tend`].
-    pub fn set(&self, policy: SyncPolicy) {
+    pub(crate) fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
         *wanted =
             (policy != SyncPolicy::Always && self.identity.promises_synced()).then_some(policy);
@@ -36,7 +36,7 @@ impl PolicySwitch {
     }
 
     /// Records a pending weaker policy on disk, then applies it. Blocks on the disk.
-    pub fn tend(&self) -> Result<(), StoreError> {
+    pub(crate) fn tend(&self) -> Result<(), StoreError> {
         if self.wanted.lock().is_none() {
             return Ok(());
         }

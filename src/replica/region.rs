@@ -33,59 +33,59 @@ use crate::storage::{HashTree, Ticket};
 
 /// A region's in-memory state, apart from its rows.
 #[derive(Debug, Default)]
-pub struct RegionState {
+pub(crate) struct RegionState {
     /// The dots that this replica has seen in the region.
-    pub clock: Clock,
+    pub(crate) clock: Clock,
     /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
     /// are purged. See rule 2 (range tombstones).
-    pub clear: Option<Clock>,
+    pub(crate) clear: Option<Clock>,
     /// Set while rows hidden by the range tombstone need purging: the commit ticket after which they are all in the store.
-    pub hidden_until: Option<Ticket>,
+    pub(crate) hidden_until: Option<Ticket>,
     /// The actor that issues dots here; `None` in a record of the old format.
-    pub actor: Option<ActorId>,
+    pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
-    pub counter: u64,
+    pub(crate) counter: u64,
     /// The value of `counter` when another actor's change last arrived; see
     /// [`RegionState::has_learned_since`].
-    pub learned: u64,
+    pub(crate) learned: u64,
     /// Counter shares started at or before this dot counter are not incremented again, because peers may hold later totals that
     /// this node lost in a crash or dropped. See rule 3 (counters).
-    pub forgot: u64,
+    pub(crate) forgot: u64,
     /// Counters that this life of the node has left out, see [`ActorIncarnation::skipped`].
     skipped: (u64, u64),
     /// Changes when the region is dropped, wiped, rolled back or reopened, which invalidates any sync in progress. See rule 1
     /// (clock join).
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The Merkle tree of the visible rows.
-    pub tree: HashTree,
+    pub(crate) tree: HashTree,
     /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::tally`].
     counts: Tally,
-    pub size: DataSize,
-    pub expiry_index: ExpiryIndex,
+    pub(crate) size: DataSize,
+    pub(crate) expiry_index: ExpiryIndex,
     /// Whether the clock or dot counter has changed since the region was last checkpointed.
-    pub noted: bool,
+    pub(crate) noted: bool,
     /// A hash of the region's range tombstone; 0 if there is none. Each key summary records the value for which it was computed.
-    pub under: u64,
+    pub(crate) under: u64,
     /// Rows of collections that the store may not have yet.
-    pub pending: RefCell<PendingRows>,
+    pub(crate) pending: RefCell<PendingRows>,
     /// The region's [audit](super::audit) status.
     pub(super) audited: Audited,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
-    pub ranks: RefCell<Ranks>,
+    pub(crate) ranks: RefCell<Ranks>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
-    pub last: Ticket,
+    pub(crate) last: Ticket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
-    pub ended: BTreeSet<Bytes>,
+    pub(crate) ended: BTreeSet<Bytes>,
     /// Whether entries of `ended` were [dropped](super::Reclaimer::shed) to save memory, and must be reloaded from the store.
-    pub has_unlisted: bool,
+    pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
-    pub syncs_in_flight: SyncsInFlight,
+    pub(crate) syncs_in_flight: SyncsInFlight,
     /// Whether any row may have a paged value. Only then must a write check for pages to free.
-    pub has_pages: bool,
+    pub(crate) has_pages: bool,
     /// The Merkle leaves whose rows may refer to blobs.
-    pub blob_leaves: BTreeSet<usize>,
-    pub checkpoint: CheckpointState,
+    pub(crate) blob_leaves: BTreeSet<usize>,
+    pub(crate) checkpoint: CheckpointState,
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
@@ -157,7 +157,7 @@ struct RowFacts {
 }
 
 impl RegionState {
-    pub fn new(incarnation: &ActorIncarnation) -> Self {
+    pub(crate) fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
             incarnation: incarnation.nonce,
             skipped: incarnation.skipped,
@@ -169,7 +169,7 @@ impl RegionState {
     }
 
     /// Prepares a stored state for use after a restart. `same` is true if the node kept its actor id.
-    pub fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
+    pub(crate) fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
         self.incarnation = incarnation.nonce;
         if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
@@ -178,7 +178,7 @@ impl RegionState {
     }
 
     /// Switches the region to the node's current actor, if that has changed.
-    pub fn follow(&mut self, incarnation: &ActorIncarnation) {
+    pub(crate) fn follow(&mut self, incarnation: &ActorIncarnation) {
         if self.actor != Some(incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
             self.count_as(incarnation);
@@ -196,12 +196,12 @@ impl RegionState {
     }
 
     /// Records that a change by another actor has arrived.
-    pub fn learn(&mut self) {
+    pub(crate) fn learn(&mut self) {
         self.learned = self.counter;
     }
 
     /// Reports versions received from another node to the syncs in progress. If a sync delivered them, `by` is its peer's clock.
-    pub fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
+    pub(crate) fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
         if !self.syncs_in_flight.is_empty() {
             let new = change
                 .new
@@ -214,30 +214,30 @@ impl RegionState {
     }
 
     /// Returns whether another actor's change may have arrived since this node issued `dot`.
-    pub fn has_learned_since(&self, dot: Dot) -> bool {
+    pub(crate) fn has_learned_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
-    pub fn dot(&self, counter: u64) -> Dot {
+    pub(crate) fn dot(&self, counter: u64) -> Dot {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
     }
 
     /// Returns whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
-    pub fn is_unissued(&self, dot: Dot) -> bool {
+    pub(crate) fn is_unissued(&self, dot: Dot) -> bool {
         let (first, last) = self.skipped;
         Some(dot.actor) == self.actor
             && (dot.counter > self.counter || (first..=last).contains(&dot.counter))
     }
 
     /// Returns whether `clock` contains an unissued dot of this node's actor.
-    pub fn has_unissued(&self, clock: &Clock) -> bool {
+    pub(crate) fn has_unissued(&self, clock: &Clock) -> bool {
         self.actor.is_some_and(|actor| {
             clock.highest(actor) > self.counter || clock.touches(actor, self.skipped)
         })
     }
 
     /// Returns the Merkle root and a hash of the clock and range tombstone. Equal results mean that the region is unchanged.
-    pub fn digest_of_all(&self) -> (u128, u64) {
+    pub(crate) fn digest_of_all(&self) -> (u128, u64) {
         let mut known = Vec::new();
         self.clock.put(&mut known);
         self.clear.iter().for_each(|clear| clear.put(&mut known));
@@ -245,7 +245,7 @@ impl RegionState {
     }
 
     /// Replaces or removes the region's range tombstone.
-    pub fn set_clear(&mut self, clear: Option<Clock>) {
+    pub(crate) fn set_clear(&mut self, clear: Option<Clock>) {
         // See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
             match &clear {
@@ -268,7 +268,7 @@ impl RegionState {
     }
 
     /// Tracks a head row for as long as its range tombstones need cleanup.
-    pub fn note_ended(&mut self, row: &Bytes, head: &Cell) {
+    pub(crate) fn note_ended(&mut self, row: &Bytes, head: &Cell) {
         if head.is_ended() {
             self.ended.insert(row.clone());
         } else if !self.ended.is_empty() {
@@ -277,7 +277,7 @@ impl RegionState {
     }
 
     /// Returns the state after the region is dropped, which keeps only its actor and counter. See rule 4 (handoff).
-    pub fn forgotten(&self) -> RegionState {
+    pub(crate) fn forgotten(&self) -> RegionState {
         RegionState {
             actor: self.actor,
             counter: self.counter,
@@ -291,7 +291,7 @@ impl RegionState {
 
     /// Returns the keys that a long-running operation has reserved, which this state does not currently cover.
     #[inline]
-    pub fn reserved(&self) -> Option<&Arc<KeySet>> {
+    pub(crate) fn reserved(&self) -> Option<&Arc<KeySet>> {
         match &self.fence {
             Some(Fence::Around(keys)) => Some(keys),
             _ => None,
@@ -300,7 +300,7 @@ impl RegionState {
 
     /// Stops the operation if a reservation excludes the key of `row` from this state.
     #[inline]
-    pub fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
             None => Ok(()),
             Some(Fence::Within(keys)) if keys.has_row(row) => Ok(()),
@@ -311,7 +311,7 @@ impl RegionState {
 
     /// Returns a private state for a reservation of `keys`. It takes over their cached data, and collects changes to the Merkle
     /// tree, counts and deadlines for [`RegionState::rejoin`].
-    pub fn split_off(&mut self, keys: &KeySet) -> RegionState {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> RegionState {
         let ended = std::mem::take(&mut self.ended).into_iter();
         let (ended, others) = ended.partition(|row| keys.has_row(row));
         self.ended = others;
@@ -347,13 +347,13 @@ impl RegionState {
     }
 
     /// Continues issuing dots from the current actor and counter of `whole`.
-    pub fn count_on_from(&mut self, whole: &RegionState) {
+    pub(crate) fn count_on_from(&mut self, whole: &RegionState) {
         (self.actor, self.counter) = (whole.actor, whole.counter);
         (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
     }
 
     /// Merges a reservation's state back in. `before` holds the key counts at the time of the split.
-    pub fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
+    pub(crate) fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
         // Operations on the whole region must wait until a reservation ends.
         check!(
             (self.incarnation, self.under) == (part.incarnation, part.under),
@@ -396,7 +396,7 @@ impl RegionState {
         self.checkpoint = self.checkpoint.max(part.checkpoint);
     }
 
-    pub fn tally(&self) -> Tally {
+    pub(crate) fn tally(&self) -> Tally {
         Tally {
             next_deadline: self.expiry_index.first().unwrap_or(0),
             ..self.counts
@@ -404,7 +404,7 @@ impl RegionState {
     }
 
     /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
-    pub fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
+    pub(crate) fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
         let (changes @ [.., siblings], may_expire) = count_changes(before, after);
         if changes != [0; 4] {
             self.add_counts(changes);
@@ -417,7 +417,7 @@ impl RegionState {
     }
 
     /// Adds to the counts, in the order of [`Tally::counts`].
-    pub fn add_counts(&mut self, changes: [i64; 4]) {
+    pub(crate) fn add_counts(&mut self, changes: [i64; 4]) {
         let Tally {
             keys,
             expiring,
@@ -438,12 +438,19 @@ impl RegionState {
     }
 
     /// Updates the Merkle tree for a changed head row. The key's elements are included through its key summary.
-    pub fn digest(&mut self, leaf: usize, seed: u64, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn digest(
+        &mut self,
+        leaf: usize,
+        seed: u64,
+        row: &[u8],
+        before: &Cell,
+        after: &Cell,
+    ) {
         self.tree.toggle(leaf, difference(seed, row, before, after));
     }
 
     /// Resets the counts, Merkle tree and indexes to those of an empty region.
-    pub fn reset_derived(&mut self) {
+    pub(crate) fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
         self.size.hide_all();
@@ -452,7 +459,7 @@ impl RegionState {
     }
 
     /// Encodes the persistent part of the state: actor, counters, clock and range tombstone.
-    pub fn record(&self) -> Bytes {
+    pub(crate) fn record(&self) -> Bytes {
         let mut out = Vec::with_capacity(80);
         out.put_u8(RECORD_FORMAT);
         out.put_u64(self.actor.map_or(0, |actor| actor.0));
@@ -467,7 +474,7 @@ impl RegionState {
     }
 
     /// Decodes a stored region record. The startup scan rebuilds the counts and Merkle tree.
-    pub fn of_record(raw: Bytes) -> Decoded<RegionState> {
+    pub(crate) fn of_record(raw: Bytes) -> Decoded<RegionState> {
         let mut reader = Reader::new(raw);
         let format = reader.u8()?;
         let (actor, counter) = match format {
@@ -497,7 +504,7 @@ impl RegionState {
         Ok(state)
     }
 
-    pub fn draft_context(
+    pub(crate) fn draft_context(
         &self,
         region: Region,
         partitions: Partitions,
@@ -521,7 +528,7 @@ const NOTHING_LEARNED: u64 = u64::MAX;
 const OLD_RECORD_FORMAT: u8 = 1;
 const RECORD_FORMAT: u8 = 2;
 
-pub fn record_key(region: Region) -> Bytes {
+pub(crate) fn record_key(region: Region) -> Bytes {
     let mut out = Vec::with_capacity(4);
     out.put_u8(b'R');
     put_region(region, &mut out);
@@ -529,14 +536,18 @@ pub fn record_key(region: Region) -> Bytes {
 }
 
 /// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
-pub fn leaf_of(partitions: Partitions, token: Token) -> usize {
+pub(crate) fn leaf_of(partitions: Partitions, token: Token) -> usize {
     let (first, width) = span(partitions, partitions.of_token(token));
     // A shift can divide here, because a partition's token count is a power of two.
     ((token.raw() - first) >> width.ilog2().saturating_sub(LEAVES.ilog2())) as usize
 }
 
 /// Returns the half-open token range of a Merkle leaf.
-pub fn tokens_of_leaf(partitions: Partitions, partition: Partition, leaf: usize) -> (u64, u64) {
+pub(crate) fn tokens_of_leaf(
+    partitions: Partitions,
+    partition: Partition,
+    leaf: usize,
+) -> (u64, u64) {
     let (first, width) = span(partitions, partition);
     let at =
         |leaf: usize| first + ((u128::from(width) * leaf as u128).div_ceil(LEAVES as u128)) as u64;
@@ -544,7 +555,7 @@ pub fn tokens_of_leaf(partitions: Partitions, partition: Partition, leaf: usize)
 }
 
 /// Returns a partition's first token and number of tokens, or `(0, 1)` if the partition does not exist.
-pub fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
+pub(crate) fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
     match partitions.tokens(partition) {
         Some(tokens) => (
             tokens.start().raw(),
@@ -557,7 +568,7 @@ pub fn span(partitions: Partitions, partition: Partition) -> (u64, u64) {
 /// Hashes a row's key and the dots of its versions; an absent row hashes to 0. The cluster's `seed` keeps clients from choosing
 /// rows whose hashes cancel out. Payloads are omitted, because a dot's payload never changes and the storage engine checksums
 /// stored bytes.
-pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
+pub(crate) fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     if cell.is_empty() {
         return 0;
     }
@@ -585,7 +596,7 @@ const DOT_BYTES: usize = 16;
 
 /// Returns the value to XOR into the Merkle tree when a head row changes. The key's elements are included through its key
 /// summary.
-pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
+pub(crate) fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
     let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
 }
@@ -636,13 +647,13 @@ fn facts(cell: &Cell) -> RowFacts {
 }
 
 /// Returns whether a change took a row from at most one value to several concurrent values.
-pub fn makes_siblings(before: &Cell, after: &Cell) -> bool {
+pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
     after.versions().len() > 1 && facts(after).siblings && !facts(before).siblings
 }
 
 /// Returns how a change of a head row changes [`Tally::counts`], and whether it may move a deadline.
 #[inline]
-pub fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
+pub(crate) fn count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
     if is_plain(after) && (is_plain(before) || before.is_blank()) {
         return ([before.is_blank().into(), 0, 0, 0], false);
     }

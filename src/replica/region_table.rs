@@ -55,7 +55,7 @@ impl Drop for Locked<'_> {
 
 impl RegionTable {
     /// Creates an empty table for the client databases and the cluster's internal database.
-    pub fn new(
+    pub(crate) fn new(
         databases: u16,
         partitions: Partitions,
         identity: Arc<Identity>,
@@ -72,7 +72,7 @@ impl RegionTable {
     }
 
     /// Installs a region's stored state. Returns false if the region already has one.
-    pub fn install(&self, region: Region, mut state: RegionState) -> bool {
+    pub(crate) fn install(&self, region: Region, mut state: RegionState) -> bool {
         state.wake(&self.identity.incarnation(), self.identity.is_continued());
         self.states[self.place(region)]
             .set(Box::new(Mutex::new(state)))
@@ -80,7 +80,7 @@ impl RegionTable {
     }
 
     /// Returns the regions that have ever been used.
-    pub fn all(&self) -> impl Iterator<Item = Region> + '_ {
+    pub(crate) fn all(&self) -> impl Iterator<Item = Region> + '_ {
         let count = usize::from(self.partitions.count());
         let last = self.states.len() / count - 1;
         self.states
@@ -98,19 +98,19 @@ impl RegionTable {
     }
 
     /// Returns whether the region lies within this node's databases and partitions. Validates peers' input.
-    pub fn knows(&self, region: Region) -> bool {
+    pub(crate) fn knows(&self, region: Region) -> bool {
         let own = self.states.len() - usize::from(self.partitions.count());
         region.partition.0 < self.partitions.count()
             && (region.db == Db::OWN || self.place(region) < own)
     }
 
     /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_soon`] uses.
-    pub fn set_busy(&self, busy: Busy) {
+    pub(crate) fn set_busy(&self, busy: Busy) {
         let _ = self.busy.set(busy);
     }
 
     /// Locks a region, creating it if necessary. Waits until none of its keys is reserved.
-    pub fn lock(&self, region: Region) -> Locked<'_> {
+    pub(crate) fn lock(&self, region: Region) -> Locked<'_> {
         loop {
             if let Some(state) =
                 self.unless_reserved(region, self.lock_beside(region), &KeySet::all)
@@ -121,13 +121,13 @@ impl RegionTable {
     }
 
     /// Locks a region if it exists.
-    pub fn existing(&self, region: Region) -> Option<Locked<'_>> {
+    pub(crate) fn existing(&self, region: Region) -> Option<Locked<'_>> {
         self.exists(region).then(|| self.lock(region))
     }
 
     /// Like [`RegionTable::lock`], but does not wait for reserved keys, so the caller must read no rows. The state excludes the
     /// changes of an unfinished reservation.
-    pub fn lock_beside(&self, region: Region) -> Locked<'_> {
+    pub(crate) fn lock_beside(&self, region: Region) -> Locked<'_> {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_briefly(region));
         let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
@@ -135,19 +135,19 @@ impl RegionTable {
     }
 
     /// Like [`RegionTable::lock_beside`], but creates no region.
-    pub fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
+    pub(crate) fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
         self.exists(region).then(|| self.lock_beside(region))
     }
 
     /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
     /// once a script has held the region for too long.
-    pub fn lock_soon(&self, region: Region) -> Result<Locked<'_>, Fault> {
+    pub(crate) fn lock_soon(&self, region: Region) -> Result<Locked<'_>, Fault> {
         self.lock_for(region, &KeySet::all)
     }
 
     /// Like [`RegionTable::lock_soon`], but waits for a reservation only if it overlaps `keys`.
     #[inline]
-    pub fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
+    pub(crate) fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
         let state = self.state(region);
         loop {
             let locked = state.try_lock().map_or_else(|| self.wait_for(region), Ok)?;
@@ -161,7 +161,12 @@ impl RegionTable {
     /// Like [`RegionTable::lock_for`], for a caller that holds other regions: returns `None` instead of waiting for a
     /// long-running operation. Unless all those regions sort before this one (`in_order`), waiting could deadlock, so the timeout
     /// is very short.
-    pub fn lock_further(&self, region: Region, keys: Keys, in_order: bool) -> Option<Locked<'_>> {
+    pub(crate) fn lock_further(
+        &self,
+        region: Region,
+        keys: Keys,
+        in_order: bool,
+    ) -> Option<Locked<'_>> {
         let locked = self.state(region).try_lock_for(OUT_OF_ORDER_LOCK_WAIT);
         let locked = locked.or_else(|| in_order.then(|| self.lock_briefly(region))?)?;
         let is_free = locked.reserved().is_none_or(|it| !it.overlaps(&keys()));
@@ -169,26 +174,30 @@ impl RegionTable {
     }
 
     /// Like [`RegionTable::lock_for`], but creates no region.
-    pub fn existing_for(&self, region: Region, keys: Keys) -> Result<Option<Locked<'_>>, Fault> {
+    pub(crate) fn existing_for(
+        &self,
+        region: Region,
+        keys: Keys,
+    ) -> Result<Option<Locked<'_>>, Fault> {
         let lock = || self.lock_for(region, keys);
         self.exists(region).then(lock).transpose()
     }
 
     /// Returns whether a region has ever been used.
     #[inline]
-    pub fn exists(&self, region: Region) -> bool {
+    pub(crate) fn exists(&self, region: Region) -> bool {
         let state = self.states.get(self.place(region));
         state.is_some_and(|state| state.get().is_some())
     }
 
     /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
-    pub fn peek(&self, region: Region) -> Option<Locked<'_>> {
+    pub(crate) fn peek(&self, region: Region) -> Option<Locked<'_>> {
         let state = self.states.get(self.place(region))?.get()?;
         state.try_lock().map(Locked)
     }
 
     /// Returns whether a slow operation holds the region's lock or any of these keys.
-    pub fn is_held(&self, region: Region, keys: Keys) -> bool {
+    pub(crate) fn is_held(&self, region: Region, keys: Keys) -> bool {
         let state = self.states.get(self.place(region)).and_then(OnceLock::get);
         self.long_work.holds(region, keys)
             || state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
@@ -230,7 +239,7 @@ impl RegionTable {
     }
 
     /// Waits for a region's lock for at most the usual hold time. Gives up immediately if a long-running operation holds it.
-    pub fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+    pub(crate) fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
             .take_while(|_| !self.long_work.holds_whole(region))
             .find_map(|_| self.state(region).try_lock_for(USUAL_LOCK_HOLD / STEPS))
@@ -258,7 +267,7 @@ impl RegionTable {
         Locked(state)
     }
 
-    pub fn long_work(&self) -> &Arc<LongWork> {
+    pub(crate) fn long_work(&self) -> &Arc<LongWork> {
         &self.long_work
     }
 }

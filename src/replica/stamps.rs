@@ -10,7 +10,7 @@ pub(super) struct Stamps {
 }
 
 impl Stamps {
-    pub fn new(max_skew_ms: u64) -> Stamps {
+    pub(crate) fn new(max_skew_ms: u64) -> Stamps {
         Stamps {
             hlc: Hlc::default(),
             max_skew_ms,
@@ -18,21 +18,21 @@ impl Stamps {
     }
 
     /// Returns the time and hybrid timestamp for a new write.
-    pub fn tick(&self, now: u64) -> Moment {
+    pub(crate) fn tick(&self, now: u64) -> Moment {
         self.hlc.tick(now)
     }
 
-    pub fn latest(&self) -> Stamp {
+    pub(crate) fn latest(&self) -> Stamp {
         self.hlc.last()
     }
 
     /// Continues after the latest stored stamp, however far ahead of the wall clock that is.
-    pub fn resume_after(&self, latest: Stamp) {
+    pub(crate) fn resume_after(&self, latest: Stamp) {
         let _ = self.hlc.observe(latest, latest.ms(), 0);
     }
 
     /// Advances the clock to a delta's stamps, except those too far ahead of `now`.
-    pub fn observe(&self, delta: &Delta, now: u64) {
+    pub(crate) fn observe(&self, delta: &Delta, now: u64) {
         for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
             if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
                 crate::metrics::CLOCK_SKEW_REJECTED.increment();

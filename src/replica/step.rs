@@ -42,30 +42,30 @@ const MOST_RESERVED: usize = 8;
 const MAX_UNDECLARED_REGIONS: u32 = 4;
 
 /// The regions and keys that a step declares before it runs.
-pub struct StepScope<'a> {
+pub(crate) struct StepScope<'a> {
     /// The initially selected database.
-    pub db: Db,
+    pub(crate) db: Db,
     /// The number of databases that the step may select.
-    pub databases: u16,
+    pub(crate) databases: u16,
     /// The regions of the declared keys.
-    pub regions: BTreeSet<Region>,
+    pub(crate) regions: BTreeSet<Region>,
     /// The declared keys and the expected duration.
-    pub demand: Demand<'a>,
+    pub(crate) demand: Demand<'a>,
     /// Returns the wall time. Called after the declared regions are locked.
-    pub now: &'a dyn Fn() -> u64,
+    pub(crate) now: &'a dyn Fn() -> u64,
 }
 
 /// A step that is applied in memory and queued for the disk.
 #[derive(Debug, Clone, Copy)]
-pub struct StepCommit {
+pub(crate) struct StepCommit {
     /// One changed region and its last dot. The other regions are committed in the same batch.
-    pub last: (Region, Dot),
+    pub(crate) last: (Region, Dot),
     /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
-    pub ticket: Ticket,
+    pub(crate) ticket: Ticket,
 }
 
 /// Evaluates steps over the rows of several regions.
-pub struct StepEvaluator<'a> {
+pub(crate) struct StepEvaluator<'a> {
     reader: RowReader<'a>,
     apply_path: ApplyPath<'a>,
     store: &'a dyn Store,
@@ -82,7 +82,7 @@ pub struct StepEvaluator<'a> {
 }
 
 impl Replica {
-    pub fn evaluator(&self) -> StepEvaluator<'_> {
+    pub(crate) fn evaluator(&self) -> StepEvaluator<'_> {
         StepEvaluator {
             reader: self.reader(),
             apply_path: self.apply_path(),
@@ -103,7 +103,7 @@ impl Replica {
 
 impl StepEvaluator<'_> {
     /// Reads any keys of a database atomically. `read` may be restarted.
-    pub fn view_step<T, E: From<Fault>>(
+    pub(crate) fn view_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut read: impl FnMut(&mut View) -> Result<T, E>,
@@ -116,7 +116,7 @@ impl StepEvaluator<'_> {
 
     /// Runs `change` over a draft of any keys, and commits the result atomically. `change` may be restarted, and only its last
     /// draft is committed.
-    pub fn update_step<T, E: From<Fault>>(
+    pub(crate) fn update_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,

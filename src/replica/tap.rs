@@ -21,7 +21,7 @@ const ENTRY_BYTES: usize = 200;
 
 /// The registry of a replica's change recorders.
 #[derive(Default)]
-pub struct Taps {
+pub(crate) struct Taps {
     any: AtomicBool,
     all: Mutex<Vec<Weak<Tap>>>,
 }
@@ -64,7 +64,7 @@ impl Taps {
     }
 
     /// Starts recording the changes of some partitions, using up to `limit` bytes.
-    pub fn open(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
+    pub(crate) fn open(&self, partitions: &[Partition], limit: usize) -> Arc<Tap> {
         let tap = Arc::new(Tap {
             partitions: partitions.iter().copied().collect(),
             limit,
@@ -136,7 +136,7 @@ impl Taps {
 
 impl Tap {
     /// Returns the regions in which something has changed.
-    pub fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
+    pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
         self.with(|noted| noted.regions.keys().copied().collect())
     }
 

@@ -18,7 +18,7 @@ use crate::storage::{Change, Space, Store, StoreError, Ticket};
 /// The key prefix of stored terms in [`Space::Node`]; the partition number follows.
 const PREFIX: &[u8] = b"term";
 const END: &[u8] = b"tern";
-pub const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
+pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
 
 /// The latest term of every partition.
 pub struct TermTable {

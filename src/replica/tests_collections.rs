@@ -610,7 +610,7 @@ impl World {
     }
 
     /// Checks key summaries, ranks, indexes and the Merkle tree against the rows.
-    pub fn check_facts(&self, of: usize) {
+    pub(crate) fn check_facts(&self, of: usize) {
         let replica = &self.replicas[of];
         let state = replica.regions.lock(REGION);
         let mut tree = HashTree::new();

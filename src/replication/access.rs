@@ -13,7 +13,7 @@ use crate::peer::{Response, ServerRequest};
 use crate::storage::{StoreError, Ticket};
 
 /// The ACL users of a process. They outlive the node, which is recreated after a storage failure.
-pub trait Access: Send + Sync {
+pub(crate) trait Access: Send + Sync {
     fn all_users(&self) -> &Users;
 
     /// Merges user records from a peer. Returns the ticket of the commit that stores them.
@@ -38,12 +38,12 @@ pub(super) type AccessSlot = OnceLock<Weak<dyn Access>>;
 
 impl Coordinator {
     /// Connects the coordinator to the server's ACL users. Later calls have no effect.
-    pub fn set_access(&self, access: Weak<dyn Access>) {
+    pub(crate) fn set_access(&self, access: Weak<dyn Access>) {
         let _ = self.access.set(access);
     }
 
     /// Returns the interface to the ACL users; `None` in a simulated node.
-    pub fn access(&self) -> Option<Arc<dyn Access>> {
+    pub(crate) fn access(&self) -> Option<Arc<dyn Access>> {
         self.access.get()?.upgrade()
     }
 }

@@ -22,7 +22,7 @@ enum Service {
 
 /// How much of the keyspace is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KeyShare {
+pub(crate) enum KeyShare {
     No,
     /// The keys of some partitions or databases.
     Some,
@@ -31,7 +31,7 @@ pub enum KeyShare {
 
 impl KeyShare {
     /// Returns the name shown in `INFO`.
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             KeyShare::No => "none",
             KeyShare::Some => "some",
@@ -40,7 +40,7 @@ impl KeyShare {
     }
 
     /// Parses the output of [`KeyShare::word`].
-    pub fn of_word(word: &str) -> Option<KeyShare> {
+    pub(crate) fn of_word(word: &str) -> Option<KeyShare> {
         let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
         all.into_iter().find(|share| share.word() == word)
     }
@@ -56,21 +56,21 @@ impl KeyShare {
 
 /// The availability of the keyspace to one node's clients, under the configured quorums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Availability {
+pub(crate) struct Availability {
     /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
     /// take every node out of service when only some keys are unavailable.
-    pub serves: bool,
-    pub readable: KeyShare,
-    pub writable: KeyShare,
+    pub(crate) serves: bool,
+    pub(crate) readable: KeyShare,
+    pub(crate) writable: KeyShare,
     /// Whether some keys are served only because stand-ins replace their owners.
-    pub needs_stand_ins: bool,
+    pub(crate) needs_stand_ins: bool,
     /// How many more nodes may fail, whichever they are, before a key lacks a quorum of its owners.
-    pub failures_tolerated: usize,
+    pub(crate) failures_tolerated: usize,
 }
 
 impl Coordinator {
     /// Returns the current availability for this node's clients. `own` is the node's health, which may be newer than the view's.
-    pub fn availability(&self, own: Health) -> Availability {
+    pub(crate) fn availability(&self, own: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
         for db in self.distinct_databases(&view) {

@@ -91,7 +91,7 @@ pub(super) enum Delivery {
 }
 
 impl ChangeStreams {
-    pub fn new(
+    pub(crate) fn new(
         env: Arc<dyn Env>,
         committer: Committer,
         latencies: Arc<PeerLatencies>,
@@ -108,7 +108,7 @@ impl ChangeStreams {
     }
 
     /// Appends a [`Apply`](crate::peer::DeltaRequest::Apply) to a peer's stream.
-    pub fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> Receipt {
+    pub(crate) fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> Receipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
         let (number, batch) = (writer.push(change), batch.clone());
@@ -128,7 +128,7 @@ impl ChangeStreams {
     }
 
     /// Queries a peer about a row. Sends the open batch first, or the peer would report its changes as missing.
-    pub fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
+    pub(crate) fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
         self.close(peer, None);
         self.questions.ask(peer, question)
     }
@@ -199,7 +199,7 @@ impl BatchInFlight {
 
 impl Receipt {
     /// Returns the delivery state. If the response is pending, registers `waker` for the next state change.
-    pub fn delivery(&self, waker: &Waker) -> Delivery {
+    pub(crate) fn delivery(&self, waker: &Waker) -> Delivery {
         let mut flight = self.batch.0.lock();
         if let Some(answer) = &flight.answer {
             let exception = answer.as_ref().map(|it| it.exception(self.number));
@@ -221,7 +221,7 @@ impl Receipt {
     }
 
     /// Calls `callback` once the response has arrived or is overdue.
-    pub fn then(&self, callback: impl FnOnce() + Send + 'static) {
+    pub(crate) fn then(&self, callback: impl FnOnce() + Send + 'static) {
         let mut flight = self.batch.0.lock();
         if flight.answer.is_none() && !flight.is_late {
             return flight.behind.push(Box::new(callback));

@@ -27,14 +27,14 @@ const AT_ONCE: usize = 200;
 
 /// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
 #[derive(Clone, Copy)]
-pub struct Tombstones<'a> {
+pub(crate) struct Tombstones<'a> {
     core: &'a CoordinatorCore,
     terms: &'a HeldTerms,
     replicator: &'a Arc<Replicator>,
 }
 
 impl Coordinator {
-    pub fn tombstones(&self) -> Tombstones<'_> {
+    pub(crate) fn tombstones(&self) -> Tombstones<'_> {
         Tombstones {
             core: &self.core,
             terms: &self.terms,
@@ -45,7 +45,7 @@ impl Coordinator {
 
 impl Tombstones<'_> {
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
-    pub async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+    pub(crate) async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
         let me = self.core.view.load().me;
         if self.core.view.load().coordinator(region.partition) != Some(me)
             || !self.terms.is_authoritative_in(region)
@@ -86,7 +86,11 @@ impl Tombstones<'_> {
     /// For these head rows, subtracts the deleted sums from counters that other nodes incremented
     /// concurrently. The node that deleted them does this once no peer can hold changes of the
     /// region that are unknown here.
-    pub async fn reconcile_counters(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+    pub(crate) async fn reconcile_counters(
+        self,
+        region: Region,
+        heads: &[Bytes],
+    ) -> Result<(), Fault> {
         let mut due = Vec::new();
         for head in heads {
             due.extend(

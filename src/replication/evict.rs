@@ -49,7 +49,7 @@ fn evict(call: &Call, draft: &mut Draft) -> Answer {
 impl Coordinator {
     /// Evicts keys, and returns whether any is gone. Unless `insists` is set, skips keys that were written after they were
     /// chosen.
-    pub async fn evict(
+    pub(crate) async fn evict(
         self: &Arc<Self>,
         victims: &[Victim],
         is_volatile: bool,

@@ -57,7 +57,7 @@ impl Finished {
     }
 
     /// Reports that the command had no effect because too few replicas were available. A retry is safe.
-    pub fn not_done(why: impl Display) -> Finished {
+    pub(crate) fn not_done(why: impl Display) -> Finished {
         Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
@@ -67,12 +67,12 @@ impl Finished {
     }
 
     /// Returns whether the command had no effect because too few replicas were available.
-    pub fn lacked_replicas(&self) -> bool {
+    pub(crate) fn lacked_replicas(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::NoReplicas)
     }
 
     /// Returns the reply of a failed command, to be shown inside another error.
-    pub fn error_text(&self) -> String {
+    pub(crate) fn error_text(&self) -> String {
         match &self.reply {
             Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
             other => format!("{other:?}"),
@@ -80,7 +80,7 @@ impl Finished {
     }
 
     /// Converts the result to a peer response, including the outcome if the peer supports that.
-    pub fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
+    pub(crate) fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
         let Finished {
             reply,
             wrote,

@@ -11,7 +11,7 @@ use crate::peer::{FailoverUpdate, IdempotencyId, Response};
 use crate::resp::Reply;
 
 /// Handles a 0.2.0 script failover request: declines to be a standby, and reports every script as not running.
-pub fn answer_failover(update: &FailoverUpdate) -> Response {
+pub(crate) fn answer_failover(update: &FailoverUpdate) -> Response {
     match update {
         // Report "not running", or the standby would forever keep a script that this node ran before its upgrade.
         FailoverUpdate::Runs(_) => Response::Reply {
@@ -26,7 +26,7 @@ pub fn answer_failover(update: &FailoverUpdate) -> Response {
 /// Returns the `UNKNOWN` response to a resent write, or to a 0.2.0 coordinator's query about such a write.
 ///
 /// The 0.2.0 coordinator uses this as the write's reply. If this node abstained, that coordinator would run the write again.
-pub fn answer_resent() -> Response {
+pub(crate) fn answer_resent() -> Response {
     Response::Reply {
         reply: unknown(),
         wrote: None,

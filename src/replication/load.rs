@@ -12,7 +12,7 @@ use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 
 /// An admitted command. It counts until this is dropped.
-pub struct Entered {
+pub(crate) struct Entered {
     /// The ownership epoch in which the command began, and which it follows to its end.
     _epoch: Option<Arc<OwnershipEpoch>>,
     /// Dropped last, so that a node without commands holds no former epoch.

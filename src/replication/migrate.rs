@@ -13,18 +13,18 @@ use crate::resp::Reply;
 use crate::resp::parts::items;
 
 /// A key serialized for `MIGRATE`.
-pub struct Dumped {
-    pub key: Bytes,
+pub(crate) struct Dumped {
+    pub(crate) key: Bytes,
     /// The value in `DUMP` format.
-    pub payload: Bytes,
+    pub(crate) payload: Bytes,
     /// 0 if the key does not expire.
-    pub ttl_ms: i64,
+    pub(crate) ttl_ms: i64,
     fingerprint: Bytes,
 }
 
 impl Coordinator {
     /// Serializes a key; `None` if it does not exist.
-    pub async fn dump(
+    pub(crate) async fn dump(
         self: &Arc<Self>,
         task: &Task,
         key: Bytes,
@@ -52,7 +52,7 @@ impl Coordinator {
     }
 
     /// Deletes a dumped key. Returns `None` and keeps the key if it has changed since the dump.
-    pub async fn delete_dumped(
+    pub(crate) async fn delete_dumped(
         self: &Arc<Self>,
         task: &Task,
         dumped: &Dumped,

@@ -11,28 +11,28 @@
 //! Time and network access go through [`Env`](crate::env::Env). This module has no sockets, RESP encoding or failure detection;
 //! it reads liveness from a [`ClusterView`].
 
-pub mod access;
-pub mod availability;
-pub mod blocking;
+pub(crate) mod access;
+pub(crate) mod availability;
+pub(crate) mod blocking;
 mod change_stream;
 mod clears;
 mod detour;
 mod evict;
 pub mod export;
-pub mod fetch;
+pub(crate) mod fetch;
 mod finished;
-pub mod former_scripts;
-pub mod key_by_key;
-pub mod large;
-pub mod lease;
-pub mod load;
+pub(crate) mod former_scripts;
+pub(crate) mod key_by_key;
+pub(crate) mod large;
+pub(crate) mod lease;
+pub(crate) mod load;
 mod lost_copies;
-pub mod migrate;
-pub mod multi_key;
-pub mod peer_latency;
+pub(crate) mod migrate;
+pub(crate) mod multi_key;
+pub(crate) mod peer_latency;
 pub mod pubsub;
 mod questions;
-pub mod quorum;
+pub(crate) mod quorum;
 mod read;
 mod reap;
 pub mod repair;
@@ -40,13 +40,13 @@ mod report;
 mod route;
 pub mod scripts;
 mod shared;
-pub mod step;
+pub(crate) mod step;
 pub mod trace;
 pub mod tracking;
 mod vetted;
 pub mod wait;
-pub mod write;
-pub mod write_credit;
+pub(crate) mod write;
+pub(crate) mod write_credit;
 mod wrote;
 
 use std::ops::Deref;
@@ -86,33 +86,34 @@ use crate::storage::Ticket;
 
 use self::change_stream::ChangeStreams;
 pub use self::finished::Finished;
-pub use self::large::MANY_ARGUMENTS;
+pub(crate) use self::large::MANY_ARGUMENTS;
 use self::large::Transfers;
-pub use self::quorum::{Need, Quorums};
-pub use self::route::MAX_HOPS;
-pub use self::shared::CoordinatorCore;
-pub use self::write::term::GrantedTerm;
+pub(crate) use self::quorum::{Need, Quorums};
+pub(crate) use self::route::MAX_HOPS;
+pub(crate) use self::shared::CoordinatorCore;
+pub(crate) use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
-pub use self::wrote::{ConnectionWrites, Wrote};
+pub use self::wrote::ConnectionWrites;
+pub(crate) use self::wrote::Wrote;
 
 /// A command with the context needed to route and run it.
 #[derive(Clone)]
 pub struct Task {
-    pub spec: &'static Spec,
+    pub(crate) spec: &'static Spec,
     /// Name and arguments.
     pub args: Arguments,
     pub db: Db,
     /// The client's quorums.
     pub quorum: Quorum,
     /// How many times the command has been forwarded; 0 if it came from a client.
-    pub hops: u8,
+    pub(crate) hops: u8,
     /// The id that a 0.2.0 node gave the write. This node only passes it on: see [`former_scripts`].
     pub idempotency_id: Option<IdempotencyId>,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
-    pub until_ms: Option<u64>,
+    pub(crate) until_ms: Option<u64>,
     /// Whether the client's next command on the key may start before this one replies: see [`Started::Replicating`].
-    pub is_followed: bool,
+    pub(crate) is_followed: bool,
     /// Options and state for running the command as a step in a cluster.
     pub step: Option<Box<step::StepState>>,
 }
@@ -304,7 +305,7 @@ impl Coordinator {
     }
 
     /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
-    pub fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
+    pub(crate) fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
         self.scripts.keep_at_most(scripts);
         self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
         self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
@@ -326,7 +327,7 @@ impl Coordinator {
     }
 
     /// Runs `work` in its own task, so that it completes even if the client disconnects.
-    pub fn detached(
+    pub(crate) fn detached(
         &self,
         work: impl Future<Output = Finished> + Send + 'static,
     ) -> BoxFuture<'static, Finished> {
@@ -340,15 +341,15 @@ impl Coordinator {
         })
     }
 
-    pub fn slots_moved(&self) -> &Arc<Notify> {
+    pub(crate) fn slots_moved(&self) -> &Arc<Notify> {
         &self.slots_moved
     }
 
-    pub fn peer_latencies(&self) -> &Arc<PeerLatencies> {
+    pub(crate) fn peer_latencies(&self) -> &Arc<PeerLatencies> {
         &self.peer_latencies
     }
 
-    pub fn uptimes(&self) -> &Uptimes {
+    pub(crate) fn uptimes(&self) -> &Uptimes {
         &self.uptimes
     }
 
@@ -356,7 +357,7 @@ impl Coordinator {
         &self.load
     }
 
-    pub fn credit(&self) -> &Arc<write_credit::WriteCredit> {
+    pub(crate) fn credit(&self) -> &Arc<write_credit::WriteCredit> {
         &self.credit
     }
 
@@ -364,15 +365,15 @@ impl Coordinator {
         &self.scripts
     }
 
-    pub fn libraries(&self) -> &Libraries {
+    pub(crate) fn libraries(&self) -> &Libraries {
         &self.libraries
     }
 
-    pub fn waiters(&self) -> &Arc<Waiters> {
+    pub(crate) fn waiters(&self) -> &Arc<Waiters> {
         &self.waiters
     }
 
-    pub fn long_replies(&self) -> &LongReplies {
+    pub(crate) fn long_replies(&self) -> &LongReplies {
         &self.long_replies
     }
 
@@ -384,15 +385,15 @@ impl Coordinator {
         &self.leases
     }
 
-    pub fn given_leases(&self) -> &Arc<GivenLeases> {
+    pub(crate) fn given_leases(&self) -> &Arc<GivenLeases> {
         &self.given_leases
     }
 
-    pub fn transfers(&self) -> &Arc<Transfers> {
+    pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.transfers
     }
 
-    pub fn steps(&self) -> &step::StepTables {
+    pub(crate) fn steps(&self) -> &step::StepTables {
         &self.steps
     }
 
@@ -404,7 +405,7 @@ impl Coordinator {
         &self.writer
     }
 
-    pub fn publisher(&self) -> &Arc<Publisher> {
+    pub(crate) fn publisher(&self) -> &Arc<Publisher> {
         &self.publisher
     }
 }

@@ -37,7 +37,7 @@ const EARNED: f64 = 0.05;
 const SAVED: f64 = 10.0;
 
 #[derive(Debug, Clone, Default)]
-pub struct PeerLatency {
+pub(crate) struct PeerLatency {
     times: DecayingWindow,
     since_update: u32,
     p99: Option<Duration>,
@@ -46,7 +46,7 @@ pub struct PeerLatency {
 
 impl PeerLatency {
     /// Records a response time, or the time waited for a response that never came.
-    pub fn note(&mut self, took: Duration) {
+    pub(crate) fn note(&mut self, took: Duration) {
         if self.times.weight() >= MEMORY {
             self.times.fade(0.5);
         }
@@ -70,18 +70,18 @@ impl PeerLatency {
     }
 
     /// Returns the moving average of the latency; `None` without samples.
-    pub fn mean(&self) -> Option<Duration> {
+    pub(crate) fn mean(&self) -> Option<Duration> {
         (self.times.weight() >= 1.0).then(|| Duration::from_secs_f64(self.mean_s))
     }
 
     /// Returns the 99th percentile of the peer's latency; `None` with too few samples.
-    pub fn p99(&self) -> Option<Duration> {
+    pub(crate) fn p99(&self) -> Option<Duration> {
         self.p99
     }
 }
 
 #[derive(Debug)]
-pub struct PeerLatencies {
+pub(crate) struct PeerLatencies {
     /// The peer timeout.
     most: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
@@ -90,7 +90,7 @@ pub struct PeerLatencies {
 
 impl PeerLatencies {
     /// Creates an empty table. `most` is the peer timeout.
-    pub fn new(most: Duration) -> PeerLatencies {
+    pub(crate) fn new(most: Duration) -> PeerLatencies {
         PeerLatencies {
             most,
             peers: Mutex::default(),
@@ -99,16 +99,16 @@ impl PeerLatencies {
     }
 
     /// Records a response time of `peer`, or the time waited for a response that never came.
-    pub fn note(&self, peer: NodeId, took: Duration) {
+    pub(crate) fn note(&self, peer: NodeId, took: Duration) {
         self.peers.lock().entry(peer).or_default().note(took);
     }
 
-    pub fn of(&self, peer: NodeId) -> PeerLatency {
+    pub(crate) fn of(&self, peer: NodeId) -> PeerLatency {
         self.peers.lock().get(&peer).cloned().unwrap_or_default()
     }
 
     /// Returns how long to wait for `peer` before sending the request to another peer too: about its p99 latency.
-    pub fn hedge_after(&self, peer: NodeId) -> Duration {
+    pub(crate) fn hedge_after(&self, peer: NodeId) -> Duration {
         let unknown = self.most / 4;
         self.p99(peer)
             .unwrap_or(unknown)
@@ -117,19 +117,19 @@ impl PeerLatencies {
     }
 
     /// Returns how long to wait for `peer` before sending the write to a stand-in: a multiple of its p99 latency.
-    pub fn give_up_after(&self, peer: NodeId) -> Duration {
+    pub(crate) fn give_up_after(&self, peer: NodeId) -> Duration {
         let far = self.p99(peer).map_or(self.most, |p99| p99 * FORBEARANCE);
         far.max(LEAST_FORBEARANCE).min(self.most / LEFT)
     }
 
     /// Counts a request, which adds to the budget for hedges.
-    pub fn asked(&self) {
+    pub(crate) fn asked(&self) {
         let mut hedges = self.hedges.lock();
         *hedges = (*hedges + EARNED).min(SAVED);
     }
 
     /// Takes one hedge from the budget. Returns false if the budget is exhausted.
-    pub fn may_hedge(&self) -> bool {
+    pub(crate) fn may_hedge(&self) -> bool {
         let mut hedges = self.hedges.lock();
         let may = *hedges >= 1.0;
         if may {

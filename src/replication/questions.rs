@@ -33,13 +33,13 @@ struct Unsent {
 }
 
 impl Questions {
-    pub fn new(env: Arc<dyn Env>) -> Arc<Questions> {
+    pub(crate) fn new(env: Arc<dyn Env>) -> Arc<Questions> {
         let open = Mutex::default();
         Arc::new(Questions { env, open })
     }
 
     /// Adds a query to the peer's batch. The response is the same as for a [`Row`](crate::peer::SyncRequest::Row).
-    pub fn ask(
+    pub(crate) fn ask(
         self: &Arc<Self>,
         peer: NodeId,
         question: RowQuestion,
@@ -71,7 +71,7 @@ impl Questions {
     }
 
     /// Sends the peer's open batch, if any.
-    pub fn close(&self, peer: NodeId) {
+    pub(crate) fn close(&self, peer: NodeId) {
         let Some(unsent) = self.open.lock().remove(&peer) else {
             return;
         };

@@ -37,7 +37,7 @@ pub struct Need {
 
 impl Need {
     /// A quorum that can never be met.
-    pub const MORE: Need = Need {
+    pub(crate) const MORE: Need = Need {
         replicas: usize::MAX,
         asked: usize::MAX,
         zones: 1,
@@ -56,13 +56,13 @@ impl Need {
     }
 
     /// Returns whether this quorum may need more than a majority of `owners`.
-    pub fn exceeds_majority(&self, owners: usize) -> bool {
+    pub(crate) fn exceeds_majority(&self, owners: usize) -> bool {
         self.replicas > owners / 2 + 1 || self.zones > 1
     }
 
     /// Returns whether the quorum is met among the current owners (side 0) and, during a layout change, the pending owners (side
     /// 1). `owners` and `have` give each side's size and acknowledgements.
-    pub fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
+    pub(crate) fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
         let enough =
             |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
         *self != Need::MORE && have(0) > 0 && owners.into_iter().enumerate().all(enough)
@@ -70,14 +70,14 @@ impl Need {
 }
 
 /// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
-pub fn to_meet_all(owners: usize, write: usize) -> usize {
+pub(crate) fn to_meet_all(owners: usize, write: usize) -> usize {
     owners + 1 - write.min(owners).max(1)
 }
 
 /// How many zones have stored a write, and how many must.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{have} of {due} zones")]
-pub struct ZoneCount {
+pub(crate) struct ZoneCount {
     have: usize,
     due: usize,
 }
@@ -85,7 +85,7 @@ pub struct ZoneCount {
 impl Need {
     /// If a write is in too few zones on either side of a layout change: how many zones it is in,
     /// and how many it needs. `have` are the replica slots that stored it.
-    pub fn lacks_zones(
+    pub(crate) fn lacks_zones(
         &self,
         view: &ClusterView,
         region: Region,
@@ -156,7 +156,7 @@ impl Quorums {
     }
 
     /// Returns the quorum of a read of `db` whose client asks for `quorum`.
-    pub fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
+    pub(crate) fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
         Need::of(
             quorum.read.unwrap_or(self.read_of(db)),
             owners,
@@ -169,7 +169,7 @@ impl Quorums {
     }
 
     /// Returns the quorum of a write to `db` whose client asks for `quorum`.
-    pub fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
+    pub(crate) fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
         let asked = quorum.write.unwrap_or(self.write_of(db));
         Need {
             zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
@@ -183,13 +183,13 @@ impl Quorums {
     }
 
     /// Returns a database's configured R.
-    pub fn read_of(&self, db: Db) -> u8 {
+    pub(crate) fn read_of(&self, db: Db) -> u8 {
         self.of(db)
             .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
     }
 
     /// Returns the smallest configured W. Ignores `dbs_with_own_n`, unless they are the only databases.
-    pub fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
+    pub(crate) fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
         let numbered = || {
             self.databases
                 .iter()
@@ -206,13 +206,13 @@ impl Quorums {
     }
 
     /// Returns a database's configured W.
-    pub fn write_of(&self, db: Db) -> u8 {
+    pub(crate) fn write_of(&self, db: Db) -> u8 {
         self.of(db)
             .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
     /// Returns whether a database is configured for strict quorums.
-    pub fn is_strict(&self, db: Db) -> bool {
+    pub(crate) fn is_strict(&self, db: Db) -> bool {
         self.of(db)
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
     }

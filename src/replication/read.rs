@@ -145,7 +145,7 @@ pub(super) struct QuorumReader {
 
 impl QuorumReader {
     #[expect(clippy::too_many_arguments)]
-    pub fn new(
+    pub(crate) fn new(
         core: &Arc<CoordinatorCore>,
         load: &Arc<Budget>,
         leases: &Arc<HeldLeases>,

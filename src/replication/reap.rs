@@ -46,14 +46,14 @@ type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
 /// Deletes expired keys in the regions that this node coordinates.
 #[derive(Clone, Copy)]
-pub struct Reaper<'a> {
+pub(crate) struct Reaper<'a> {
     coordinator: &'a Arc<Coordinator>,
     lost_copies: &'a LostCopies,
     core: &'a CoordinatorCore,
 }
 
 impl Coordinator {
-    pub fn reaper(self: &Arc<Self>) -> Reaper<'_> {
+    pub(crate) fn reaper(self: &Arc<Self>) -> Reaper<'_> {
         Reaper {
             coordinator: self,
             lost_copies: &self.lost_copies,
@@ -65,7 +65,7 @@ impl Coordinator {
 impl Reaper<'_> {
     /// Notes members that have restarted or left. Must be called regularly, also while nothing is
     /// reaped.
-    pub fn note_lost_copies(self) {
+    pub(crate) fn note_lost_copies(self) {
         self.lost_copies.observe(&self.core.view.load());
     }
 
@@ -126,7 +126,7 @@ impl Reaper<'_> {
 
     /// Deletes a batch of expired keys in each region that this node coordinates. `skew` is the largest clock difference to other
     /// nodes. Returns whether more may be left.
-    pub async fn reap(self, skew: Duration) -> bool {
+    pub(crate) async fn reap(self, skew: Duration) -> bool {
         let view = self.core.view.load_full();
         if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
             self.confirm_healing(&view).await;
@@ -357,7 +357,7 @@ impl Reaper<'_> {
     }
 
     /// Runs `reap` to delete an expired key or its expired fields, then replicates the deletion and publishes its events.
-    pub fn reap_key(
+    pub(crate) fn reap_key(
         self,
         region: Region,
         now: u64,

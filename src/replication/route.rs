@@ -26,7 +26,7 @@ use crate::resp::Reply;
 
 /// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
 /// loop when two nodes consider each other the coordinator.
-pub const MAX_HOPS: u8 = 2;
+pub(crate) const MAX_HOPS: u8 = 2;
 
 /// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
 const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
@@ -443,12 +443,17 @@ pub(super) struct Router(Arc<Coordinator>);
 
 impl Router {
     /// Sends the write to the node that has become its coordinator.
-    pub async fn forward(&self, region: Region, task: &mut Task) -> Finished {
+    pub(crate) async fn forward(&self, region: Region, task: &mut Task) -> Finished {
         self.0.forward(region, task).await
     }
 
     /// Locks the write's keys against steps, and waits until no long work holds them. Returns `None` after the deadline.
-    pub async fn lock(&self, region: Region, task: &Task, deadline: Instant) -> Option<Guard> {
+    pub(crate) async fn lock(
+        &self,
+        region: Region,
+        task: &Task,
+        deadline: Instant,
+    ) -> Option<Guard> {
         let Router(coordinator) = self;
         let guard =
             entry::lock(coordinator, entry::key_ids(task), Mode::Exclusive, deadline).await?;

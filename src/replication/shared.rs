@@ -37,25 +37,25 @@ const ARGUMENT_BYTES: usize = 100;
 /// The state that every part of the coordinator may use. It refers to none of them.
 pub struct CoordinatorCore {
     /// Time, randomness, tasks and the network.
-    pub env: Arc<dyn Env>,
+    pub(super) env: Arc<dyn Env>,
     /// This node's data.
-    pub replica: Arc<Replica>,
+    pub(super) replica: Arc<Replica>,
     /// The members, their liveness, and the owners of each partition.
-    pub view: ArcSwap<ClusterView>,
+    pub(super) view: ArcSwap<ClusterView>,
     /// When the view was last replaced.
     swapped: Mutex<Instant>,
     /// Notified when the view is replaced, and when this node becomes authoritative.
     standing_changed: Notify,
-    pub quorums: Quorums,
-    pub databases: u16,
+    pub(super) quorums: Quorums,
+    pub(super) databases: u16,
     /// How long a peer may take to answer.
-    pub timeout: Duration,
+    pub(super) timeout: Duration,
     /// The rate limiter for background work.
-    pub throttle: Throttle,
+    pub(super) throttle: Throttle,
     /// Tracks large operations in progress, which extend timeouts.
-    pub progress: Arc<Progress>,
+    pub(super) progress: Arc<Progress>,
     /// Client-side caching.
-    pub tracking: Arc<Tracking>,
+    pub(super) tracking: Arc<Tracking>,
     /// Whether deltas and row queries are batched.
     batches: AtomicBool,
 }
@@ -95,6 +95,42 @@ impl CoordinatorCore {
         })
     }
 
+    pub fn env(&self) -> &Arc<dyn Env> {
+        &self.env
+    }
+
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    pub fn view(&self) -> &ArcSwap<ClusterView> {
+        &self.view
+    }
+
+    pub fn quorums(&self) -> &Quorums {
+        &self.quorums
+    }
+
+    pub(crate) fn databases(&self) -> u16 {
+        self.databases
+    }
+
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    pub fn throttle(&self) -> &Throttle {
+        &self.throttle
+    }
+
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    pub fn tracking(&self) -> &Arc<Tracking> {
+        &self.tracking
+    }
+
     pub fn swap(&self, view: ClusterView) {
         self.replica
             .row_cache()
@@ -116,7 +152,7 @@ impl CoordinatorCore {
     }
 
     /// Sends each delta and row query separately, for simulations that tamper with single messages.
-    pub fn disable_batches(&self) {
+    pub(crate) fn disable_batches(&self) {
         self.batches.store(false, Ordering::Relaxed);
     }
 
@@ -166,7 +202,7 @@ impl CoordinatorCore {
 
     /// Returns the fewest owners that may hold a write when clients first see it. A step commits at a majority, even if W is
     /// larger.
-    pub fn least_copies(&self, owners: usize, write: usize) -> usize {
+    pub(crate) fn least_copies(&self, owners: usize, write: usize) -> usize {
         if self.view.load().has_steps() {
             write.min(owners / 2 + 1)
         } else {
@@ -206,7 +242,7 @@ impl CoordinatorCore {
     }
 
     /// Waits until the store has what a command wrote.
-    pub async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
+    pub(crate) async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
         match self.replica.committer().wait(ticket).await {
             Ok(()) => finished,
             Err(error) => Finished::unknown(error),

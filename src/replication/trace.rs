@@ -116,7 +116,7 @@ impl Trace {
     }
 
     /// Starts a trace for a command that has already been queued for `waited`.
-    pub fn begin_after(waited: Duration) -> Trace {
+    pub(crate) fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
         Trace(Timeline::new(began, vec![(waited, Step::Begins)]))
@@ -140,7 +140,7 @@ impl Trace {
         }
     }
 
-    pub fn age(&self) -> Duration {
+    pub(crate) fn age(&self) -> Duration {
         self.0.began.elapsed()
     }
 
@@ -181,7 +181,7 @@ impl Coordinator {
     }
 
     /// Returns the events so far, in time order and in readable form.
-    pub fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
+    pub(crate) fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
         let steps = trace.0.steps.lock().clone();
         let me = self.name_of(self.view.load().me);
         let traced = |(at, step): (Duration, Step)| match step {
@@ -249,12 +249,12 @@ impl Coordinator {
 }
 
 /// Packs a reply and its trace events for the forwarding node.
-pub fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
+pub(crate) fn fold(reply: Reply, steps: Vec<TracedStep>) -> Reply {
     Reply::array([reply, shown(steps)])
 }
 
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
-pub fn shown(steps: Vec<TracedStep>) -> Reply {
+pub(crate) fn shown(steps: Vec<TracedStep>) -> Reply {
     Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
         Reply::array([
             Reply::Int(at_us.cast_signed()),

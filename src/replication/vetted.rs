@@ -34,7 +34,7 @@ struct Covered {
 
 impl Vetted {
     /// Starts tracking a query for `keys`. `last_own` is the last dot that this node has issued.
-    pub fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> Vetted {
+    pub(crate) fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> Vetted {
         Vetted {
             last_own: Some(last_own),
             keys: keys.collect(),
@@ -43,12 +43,12 @@ impl Vetted {
     }
 
     /// Notes that a peer is about to be asked.
-    pub fn note_asked(&mut self, peer: NodeId, arrivals: &Arrivals) {
+    pub(crate) fn note_asked(&mut self, peer: NodeId, arrivals: &Arrivals) {
         self.of(peer).arrivals = arrivals.mark(&self.keys);
     }
 
     /// Notes dots that a peer is asked about, or has sent.
-    pub fn note(&mut self, peer: NodeId, dots: impl IntoIterator<Item = Dot>) {
+    pub(crate) fn note(&mut self, peer: NodeId, dots: impl IntoIterator<Item = Dot>) {
         let noted = &mut self.of(peer).dots;
         noted.extend(dots);
         noted.sort_unstable();
@@ -70,13 +70,13 @@ impl Vetted {
     }
 
     /// Drops the peers that are not in `responders`.
-    pub fn of_only(mut self, responders: &[NodeId]) -> Vetted {
+    pub(crate) fn of_only(mut self, responders: &[NodeId]) -> Vetted {
         self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
 
     /// Returns the peers whose answers do not cover some version of a row.
-    pub fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
+    pub(crate) fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own
                 .is_some_and(|last| dot.actor == last.actor && dot.counter > last.counter)
@@ -92,14 +92,14 @@ impl Vetted {
     }
 
     /// Returns the peers whose responses are outdated, because a collection element arrived after they were queried.
-    pub fn asked_too_early(&self, arrivals: &Arrivals) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn asked_too_early(&self, arrivals: &Arrivals) -> impl Iterator<Item = NodeId> {
         let now = arrivals.mark(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);
         early.map(|it| it.peer)
     }
 
     #[inline]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_peer.is_empty()
     }
 }

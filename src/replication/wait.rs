@@ -26,12 +26,12 @@ type Waiter<'a> = (Db, &'a ConnectionWrites);
 
 /// Counts the replicas that have a connection's writes.
 #[derive(Clone, Copy)]
-pub struct CopyCounter<'a> {
+pub(crate) struct CopyCounter<'a> {
     core: &'a CoordinatorCore,
 }
 
 impl Coordinator {
-    pub fn copy_counter(&self) -> CopyCounter<'_> {
+    pub(crate) fn copy_counter(&self) -> CopyCounter<'_> {
         CopyCounter { core: &self.core }
     }
 }
@@ -252,7 +252,7 @@ impl CopyCounter<'_> {
     }
 
     /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
-    pub async fn synced(self, limit: Instant) -> bool {
+    pub(crate) async fn synced(self, limit: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
         let last = committer.last();
         if committer.policy() == crate::storage::SyncPolicy::No {

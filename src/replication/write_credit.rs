@@ -18,7 +18,7 @@ const ARGUMENT_BYTES: usize = 24;
 
 /// The bytes that this node's clients may still write.
 #[derive(Default)]
-pub struct WriteCredit {
+pub(crate) struct WriteCredit {
     is_on: AtomicBool,
     is_full: AtomicBool,
     left: AtomicI64,
@@ -35,24 +35,24 @@ pub struct WriteCredit {
 impl WriteCredit {
     /// Returns whether writes need credit.
     #[inline]
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
     }
 
     /// Returns whether commands that add data are refused: a node is above `max-data`, and no key can be evicted.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
     }
 
     /// Resets the credit after a configuration change. If `is_on`, writes wait for the evictor's next measurement.
-    pub fn reset(&self, is_on: bool) {
+    pub(crate) fn reset(&self, is_on: bool) {
         self.is_on.store(is_on, SeqCst);
         self.grant(if is_on { 0 } else { u64::MAX }, false);
         self.turn_due.notify_one();
     }
 
     /// Replaces the credit.
-    pub fn grant(&self, bytes: u64, is_full: bool) {
+    pub(crate) fn grant(&self, bytes: u64, is_full: bool) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.is_full.store(is_full, SeqCst);
         self.low.store(bytes / 2, SeqCst);
@@ -64,12 +64,12 @@ impl WriteCredit {
     }
 
     /// Returns whether writers have asked for a grant since the last call.
-    pub fn take_demand(&self) -> bool {
+    pub(crate) fn take_demand(&self) -> bool {
         self.is_wanted.swap(false, SeqCst)
     }
 
     /// Deducts a command's size from the credit. Returns false if no credit was left.
-    pub fn try_spend(&self, args: &[Bytes]) -> bool {
+    pub(crate) fn try_spend(&self, args: &[Bytes]) -> bool {
         let bytes: usize = args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum();
         let before = self.left.fetch_sub(bytes as i64, SeqCst);
         if before <= self.low.load(SeqCst) && !self.is_wanted.swap(true, SeqCst) {
@@ -79,7 +79,7 @@ impl WriteCredit {
     }
 
     /// Waits for credit and deducts a command's size. Gives up waiting once the credit has been empty for `CREDIT_WAIT`.
-    pub async fn spend(&self, args: &[Bytes]) {
+    pub(crate) async fn spend(&self, args: &[Bytes]) {
         loop {
             let granted = self.granted.notified();
             if self.try_spend(args) {
@@ -93,7 +93,7 @@ impl WriteCredit {
     }
 
     /// Wakes the evictor.
-    pub fn turn_due(&self) -> &Notify {
+    pub(crate) fn turn_due(&self) -> &Notify {
         &self.turn_due
     }
 }

@@ -36,7 +36,7 @@ impl Wrote {
 
     /// Returns these writes with `later` appended.
     #[must_use]
-    pub fn and(mut self, later: &Wrote) -> Wrote {
+    pub(crate) fn and(mut self, later: &Wrote) -> Wrote {
         self.append(later);
         self
     }
@@ -68,15 +68,15 @@ pub(super) type Origin = (Region, ActorId);
 /// writes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DotSpan {
-    pub first: u64,
-    pub last: u64,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
     /// How many nodes are known to have the whole range: stored (index 0), and synced to disk (index 1).
-    pub copies: [u8; 2],
+    pub(crate) copies: [u8; 2],
 }
 
 impl DotSpan {
     /// A special value of `copies`: all owners have the writes, or they were reported as lost.
-    pub const SETTLED: u8 = u8::MAX;
+    pub(crate) const SETTLED: u8 = u8::MAX;
 
     fn of(dot: Dot) -> DotSpan {
         DotSpan {

@@ -22,7 +22,7 @@ const MAX_LINE_BYTES: usize = 64 << 20;
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// Appends a command.
-pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
+pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     let frames: SmallVec<[_; 8]> = words
         .iter()
         .copied()
@@ -33,7 +33,7 @@ pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
 }
 
 /// Writes a command.
-pub fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
+pub(crate) fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
     let words: SmallVec<[&[u8]; 8]> = words.iter().map(AsRef::as_ref).collect();
     if words.iter().map(|word| word.len()).sum::<usize>() > MAX_COPIED_BYTES {
         return stream_command(out, words.iter().map(|word| (word.len() as u64, *word)));
@@ -44,7 +44,7 @@ pub fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Re
 }
 
 /// Writes a command whose arguments are streamed from readers, each given with its length.
-pub fn stream_command(
+pub(crate) fn stream_command(
     out: &mut impl Write,
     words: impl ExactSizeIterator<Item = (u64, impl Read)>,
 ) -> io::Result<()> {
@@ -58,7 +58,7 @@ pub fn stream_command(
 }
 
 /// Reads one reply in RESP2 or RESP3, and no byte beyond it. A string may have up to `longest` bytes.
-pub fn read_reply(input: &mut impl BufRead, longest: usize) -> io::Result<Reply> {
+pub(crate) fn read_reply(input: &mut impl BufRead, longest: usize) -> io::Result<Reply> {
     read_nested(input, longest, MAX_DEPTH)
 }
 
@@ -118,7 +118,7 @@ fn decode_value(frame: Bytes) -> io::Result<Reply> {
 }
 
 /// Returns the error for bytes that are not the expected reply.
-pub fn not_a_reply() -> Error {
+pub(crate) fn not_a_reply() -> Error {
     Error::new(
         ErrorKind::InvalidData,
         "the reply is not from a redynamo node",

@@ -162,12 +162,12 @@ impl Decoder {
     }
 
     /// Changes the limits from the next header on, after AUTH, RESET or CONFIG SET.
-    pub fn set_limits(&mut self, limits: Limits) {
+    pub(crate) fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
     /// Sets the memory budget to which large requests are charged.
-    pub fn set_budget(&mut self, budget: Arc<Budget>) {
+    pub(crate) fn set_budget(&mut self, budget: Arc<Budget>) {
         self.counting.budget = budget;
     }
 
@@ -206,7 +206,7 @@ impl Decoder {
     /// Fast path: decodes the next request if it is small and complete. Leaves all other input, including errors, to
     /// [`Decoder::decode`].
     #[inline]
-    pub fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
+    pub(crate) fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
         if self.missing > 0 || self.failed.is_some() || self.counting.is_refused() {
             return None;
         }

@@ -77,12 +77,12 @@ pub struct Broken(pub String);
 
 impl ReplyShape {
     /// Appends the header for `count` items.
-    pub fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
+    pub(crate) fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
         encode_head(self, count, protocol, out);
     }
 
     /// Encodes an item. `left` is the remaining count, including this item.
-    pub fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
+    pub(crate) fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
         if let (ReplyShape::Bulk, Reply::Bulk(piece)) = (self, item) {
             out.extend_from_slice(piece);
             let is_last = left == piece.len() as u64;
@@ -152,7 +152,7 @@ impl Long {
     }
 
     /// Returns a reply whose items are not counted yet: `count` is called when the reply is written.
-    pub fn counted(
+    pub(crate) fn counted(
         shape: ReplyShape,
         count: impl FnOnce() -> u64 + Send + 'static,
         items: impl Iterator<Item = Reply> + Send + 'static,
@@ -170,7 +170,7 @@ impl Long {
     }
 
     /// Creates a reply of `count` items that starts with `first` and fetches the rest with `more`.
-    pub fn elsewhere(
+    pub(crate) fn elsewhere(
         shape: ReplyShape,
         count: u64,
         first: Vec<Reply>,
@@ -206,12 +206,12 @@ impl Long {
     }
 
     /// Returns whether some elements must be fetched from another node.
-    pub fn is_elsewhere(&self) -> bool {
+    pub(crate) fn is_elsewhere(&self) -> bool {
         self.rest.lock().more.is_some()
     }
 
     /// Returns the number of unread elements. Counting them may take as long as reading them.
-    pub fn left(&self) -> u64 {
+    pub(crate) fn left(&self) -> u64 {
         let mut rest = self.rest.lock();
         if let Some(count) = rest.count.take() {
             rest.left = count();
@@ -296,7 +296,7 @@ impl Long {
     }
 
     /// Supplies the next elements. An empty list means that there are no more.
-    pub fn bring(&self, more: Vec<Reply>) {
+    pub(crate) fn bring(&self, more: Vec<Reply>) {
         let mut rest = self.rest.lock();
         if more.is_empty() {
             rest.more = None;

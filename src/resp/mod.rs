@@ -4,16 +4,17 @@
 //! and its encoding between nodes, and [`mod@encode`] writes it as RESP2 or RESP3. [`long`] streams large replies, [`parts`] has
 //! accessors, and [`client_side`] implements the client. This module does not depend on sockets or commands.
 
-pub mod client_side;
+pub(crate) mod client_side;
 pub mod decode;
 pub mod encode;
 pub mod inline;
-pub mod long;
+pub(crate) mod long;
 pub mod parts;
-pub mod reply;
+pub(crate) mod reply;
 
-pub use client_side::encode_command;
+pub(crate) use client_side::encode_command;
 pub use decode::{Arguments, Decoder, Limits, ProtocolError};
 pub use encode::{Protocol, encode};
-pub use long::{Broken, Long, ReadProgress, ReplyShape};
+pub(crate) use long::{Broken, ReadProgress};
+pub use long::{Long, ReplyShape};
 pub use reply::Reply;

@@ -9,7 +9,7 @@ use crate::memory::NoHeadroom;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// The maximum nesting depth of a reply. Deeper items are replaced by an error.
-pub const MAX_DEPTH: usize = 32;
+pub(crate) const MAX_DEPTH: usize = 32;
 
 /// The error that replaces an item nested too deeply.
 pub(super) const TOO_DEEP: &[u8] = b"ERR reply is nested too deep";
@@ -109,7 +109,7 @@ impl Reply {
         )
     }
 
-    pub fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
+    pub(crate) fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
         Reply::ByProtocol(Box::new([resp2, resp3]))
     }
 
@@ -122,7 +122,7 @@ impl Reply {
     }
 
     /// Returns whether this is a [`Reply::Named`] with a [`Reply::Long`] among its values.
-    pub fn has_long(&self) -> bool {
+    pub(crate) fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }
 
@@ -253,26 +253,26 @@ impl Reply {
 
 /// The type tags of the encoding between nodes. Add new ones; never change or reuse one.
 mod tag {
-    pub const SIMPLE: u8 = 1;
-    pub const ERROR: u8 = 2;
-    pub const INT: u8 = 3;
-    pub const BULK: u8 = 4;
-    pub const NIL: u8 = 5;
-    pub const NIL_ARRAY: u8 = 6;
-    pub const ARRAY: u8 = 7;
-    pub const MAP: u8 = 8;
-    pub const SET: u8 = 9;
-    pub const DOUBLE: u8 = 10;
-    pub const TRUE: u8 = 11;
-    pub const FALSE: u8 = 12;
-    pub const BIG_NUMBER: u8 = 13;
-    pub const VERBATIM: u8 = 14;
-    pub const PUSH: u8 = 15;
-    pub const PAIRS: u8 = 16;
-    pub const NAMED: u8 = 17;
-    pub const DECIMAL: u8 = 18;
-    pub const NOT_YET: u8 = 19;
-    pub const BY_PROTOCOL: u8 = 20;
+    pub(super) const SIMPLE: u8 = 1;
+    pub(super) const ERROR: u8 = 2;
+    pub(super) const INT: u8 = 3;
+    pub(super) const BULK: u8 = 4;
+    pub(super) const NIL: u8 = 5;
+    pub(super) const NIL_ARRAY: u8 = 6;
+    pub(super) const ARRAY: u8 = 7;
+    pub(super) const MAP: u8 = 8;
+    pub(super) const SET: u8 = 9;
+    pub(super) const DOUBLE: u8 = 10;
+    pub(super) const TRUE: u8 = 11;
+    pub(super) const FALSE: u8 = 12;
+    pub(super) const BIG_NUMBER: u8 = 13;
+    pub(super) const VERBATIM: u8 = 14;
+    pub(super) const PUSH: u8 = 15;
+    pub(super) const PAIRS: u8 = 16;
+    pub(super) const NAMED: u8 = 17;
+    pub(super) const DECIMAL: u8 = 18;
+    pub(super) const NOT_YET: u8 = 19;
+    pub(super) const BY_PROTOCOL: u8 = 20;
 }
 
 /// The maximum number of items to preallocate, because one byte on the wire takes forty in memory.
@@ -341,7 +341,7 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     /// Generates replies that RESP3 can represent: no CR or LF in lines, and no NaN.
-    pub fn any_reply() -> impl Strategy<Value = Reply> {
+    pub(crate) fn any_reply() -> impl Strategy<Value = Reply> {
         let line = || "[ -~]{0,12}".prop_map(Bytes::from);
         let bytes = || prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);
         let leaf = prop_oneof![
@@ -389,7 +389,7 @@ pub(super) mod tests {
         })
     }
 
-    pub fn nested(depth: usize) -> Reply {
+    pub(crate) fn nested(depth: usize) -> Reply {
         (0..depth).fold(Reply::Int(7), |inner, _| Reply::Array(vec![inner]))
     }
 

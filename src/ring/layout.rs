@@ -18,11 +18,11 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition, Region};
 
 /// The maximum replication factor. Dynamo typically used 3, and more than 5 brings no benefit.
-pub const MAX_REPLICAS: u8 = 16;
+pub(crate) const MAX_REPLICAS: u8 = 16;
 
 /// The maximum number of members. It keeps the preference lists of 16,384 partitions within 131 MB. Dynamo's largest rings had a
 /// few hundred nodes.
-pub const MAX_MEMBERS: usize = 1000;
+const MAX_MEMBERS: usize = 1000;
 
 /// First byte of an encoded layout.
 const FORMAT: u8 = 1;
@@ -58,7 +58,7 @@ pub struct NodeShare {
     /// The number of partitions that the node owns.
     pub owned: u64,
     /// The number of partitions whose first owner is this node. It coordinates them while all nodes are healthy.
-    pub coordinated: u64,
+    pub(crate) coordinated: u64,
 }
 
 /// The assignment of a partition, or one database's part of it, to a new owner.
@@ -147,7 +147,7 @@ impl Layout {
     }
 
     /// Returns each database that overrides the replication factor in either layout, preceded by `None` for all other databases.
-    pub fn kinds(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
+    pub(crate) fn kinds(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
         let own: BTreeSet<Db> = self
             .replicas
             .own()
@@ -159,7 +159,7 @@ impl Layout {
     }
 
     /// Counts the partitions in which `node` owns the data of `db`. For `None`, see [`Layout::kinds`].
-    pub fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
+    pub(crate) fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
         self.partitions
             .iter()
             .filter(|at| self.owners_of(of(db, *at)).contains(&node))
@@ -167,7 +167,10 @@ impl Layout {
     }
 
     /// Returns the partitions in which some database has a different set of owners in `next`.
-    pub fn changes_to<'a>(&'a self, next: &'a Layout) -> impl Iterator<Item = Partition> + 'a {
+    pub(crate) fn changes_to<'a>(
+        &'a self,
+        next: &'a Layout,
+    ) -> impl Iterator<Item = Partition> + 'a {
         let same = |(one, other): (&[NodeId], &[NodeId])| {
             one.len() == other.len() && one.iter().all(|owner| other.contains(owner))
         };
@@ -182,7 +185,7 @@ impl Layout {
 
     /// Returns the layout in effect during the transition to `next`. Partitions in `kept` retain their current owners, and the
     /// rest use those of `next`. It has the members of both layouts.
-    pub fn between(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
+    pub(crate) fn between(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
         let members = self
             .members
             .iter()
@@ -218,7 +221,7 @@ impl Layout {
     }
 
     /// Returns the nodes that gain a region of `partition` in `next`.
-    pub fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
+    pub(crate) fn gainers(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.kinds(next)
             .flat_map(|db| self.moves_in(of(db, partition), next).collect::<Vec<_>>())
             .map(|(_, to)| to)

@@ -12,21 +12,23 @@
 
 mod flow;
 mod ideal;
-pub mod layout;
+pub(crate) mod layout;
 pub mod partition;
 pub mod plan;
-pub mod preference;
-pub mod replacements;
-pub mod replicas;
+pub(crate) mod preference;
+pub(crate) mod replacements;
+pub(crate) mod replicas;
 pub mod slot;
 
 #[cfg(test)]
 mod golden;
 
-pub use self::layout::{Layout, LayoutMember, Move, NodeShare};
+pub use self::layout::{Layout, LayoutMember};
+pub(crate) use self::layout::{Move, NodeShare};
 pub use self::partition::Partitions;
 pub use self::plan::plan;
 
-pub use self::preference::{MemberRole, Ring};
-pub use self::replicas::Replicas;
-pub use self::slot::{Slot, Token};
+pub(crate) use self::preference::{MemberRole, Ring};
+pub(crate) use self::replicas::Replicas;
+pub use self::slot::Slot;
+pub(crate) use self::slot::Token;

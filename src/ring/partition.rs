@@ -11,7 +11,7 @@ use crate::base::id::Partition;
 pub struct Partitions(u16);
 
 impl Partitions {
-    pub const ONE: Partitions = Partitions(1);
+    pub(crate) const ONE: Partitions = Partitions(1);
 
     /// Returns `None` unless `count` is a power of two up to 16384.
     pub fn new(count: u16) -> Option<Partitions> {
@@ -27,7 +27,7 @@ impl Partitions {
         (0..self.0).map(Partition)
     }
 
-    pub fn of_slot(self, slot: Slot) -> Partition {
+    pub(crate) fn of_slot(self, slot: Slot) -> Partition {
         Partition(slot.number() >> self.slot_bits())
     }
 
@@ -49,7 +49,7 @@ impl Partitions {
     }
 
     /// Returns the tokens of `partition`, both ends included; none if there is no such partition.
-    pub fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
+    pub(crate) fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
         let slots = self.slots(partition);
         let (first, last) = (Slot::new(slots.start)?, Slot::new(slots.end - 1)?);
         Some(Token::first_of(first)..=Token::last_of(last))

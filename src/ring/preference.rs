@@ -12,7 +12,7 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 
 /// A member's role for a region or partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum MemberRole {
+pub(crate) enum MemberRole {
     /// One of the N nodes that store the data.
     Owner,
     /// Accepts writes in place of an unreachable owner.
@@ -78,7 +78,7 @@ impl Ring {
         self.layout.partitions()
     }
 
-    pub fn partition_of(&self, key: &[u8]) -> Partition {
+    pub(crate) fn partition_of(&self, key: &[u8]) -> Partition {
         self.partitions().of_key(key)
     }
 
@@ -107,11 +107,11 @@ impl Ring {
 
     /// Returns the databases that override the replication factor in the current or the next layout. All other databases have the
     /// same owners.
-    pub fn dbs_with_own_n(&self) -> &[Db] {
+    pub(crate) fn dbs_with_own_n(&self) -> &[Db] {
         &self.dbs_with_own_n
     }
 
-    pub fn owner_count(&self, region: Region) -> usize {
+    pub(crate) fn owner_count(&self, region: Region) -> usize {
         self.replicas(region, false)
             .min(self.owners(region.partition).len())
     }
@@ -128,7 +128,7 @@ impl Ring {
 
     /// During a layout change, returns a region's owners in the layout that is not in effect for it. `others` are its partition's
     /// owners in that layout.
-    pub fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
+    pub(crate) fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }
 
@@ -137,21 +137,21 @@ impl Ring {
     }
 
     /// Returns the stand-ins of a region, in order. A node that owns other regions of its partition comes first.
-    pub fn stand_ins_of(&self, region: Region) -> &[NodeId] {
+    pub(crate) fn stand_ins_of(&self, region: Region) -> &[NodeId] {
         self.preference(region.partition)
             .get(self.owner_count(region)..)
             .unwrap_or(&[])
     }
 
     /// Returns the non-owners of `partition`, in the order in which they stand in for owners.
-    pub fn stand_ins(&self, partition: Partition) -> &[NodeId] {
+    pub(crate) fn stand_ins(&self, partition: Partition) -> &[NodeId] {
         self.preference(partition)
             .get(self.owners(partition).len()..)
             .unwrap_or(&[])
     }
 
     /// Returns a region's preference list with each member's role.
-    pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
+    pub(crate) fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
         let owners = self.owner_count(region);
         let role = move |at| {
             if at < owners {
@@ -167,14 +167,14 @@ impl Ring {
     }
 
     /// Returns the role of `node` for a region, or `None` if it is not a member.
-    pub fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
+    pub(crate) fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
         self.roles(region)
             .find(|(other, _)| *other == node)
             .map(|(_, role)| role)
     }
 
     /// Returns the coordinator of `partition` according to `is_live`: the first live owner, or else the first live stand-in.
-    pub fn first_live(
+    fn first_live(
         &self,
         partition: Partition,
         is_live: impl Fn(NodeId) -> bool,

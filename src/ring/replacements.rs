@@ -9,7 +9,7 @@ use crate::base::id::NodeId;
 
 impl Layout {
     /// Returns whether some region has no owner among the remaining nodes.
-    pub fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn has_orphans(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
         let least = usize::from(self.replicas.least());
         self.owners
             .iter()
@@ -18,7 +18,7 @@ impl Layout {
 
     /// Returns this layout with new owners for regions that lost all of theirs: surviving members in stand-in order, then the
     /// original owners. Returns `None` if no surviving node has non-zero weight.
-    pub fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
+    pub(crate) fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self
             .members
@@ -50,7 +50,7 @@ impl Layout {
     }
 
     /// Returns a copy of this layout with the version and parent of `next`, to replace `next`.
-    pub fn instead_of(&self, next: &Layout) -> Layout {
+    pub(crate) fn instead_of(&self, next: &Layout) -> Layout {
         Layout {
             version: next.version,
             parent: next.parent,

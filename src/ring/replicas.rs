@@ -43,7 +43,7 @@ impl Replicas {
     }
 
     /// Returns the per-database overrides. An override may equal the default, and is kept when the default changes.
-    pub fn own(&self) -> &BTreeMap<Db, u8> {
+    pub(crate) fn own(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }
 
@@ -57,22 +57,22 @@ impl Replicas {
     }
 
     /// Returns the largest replication factor.
-    pub fn most(&self) -> u8 {
+    pub(crate) fn most(&self) -> u8 {
         self.each().fold(self.all, u8::max)
     }
 
     /// Returns the smallest replication factor.
-    pub fn least(&self) -> u8 {
+    pub(crate) fn least(&self) -> u8 {
         self.each().fold(self.all, u8::min)
     }
 
     /// Sets the default replication factor.
-    pub fn set_all(&mut self, replicas: u8) {
+    pub(crate) fn set_all(&mut self, replicas: u8) {
         self.all = replicas;
     }
 
     /// Sets or removes a database's override of the replication factor.
-    pub fn set_own(&mut self, db: Db, replicas: Option<u8>) {
+    pub(crate) fn set_own(&mut self, db: Db, replicas: Option<u8>) {
         match replicas {
             Some(replicas) => self.own.insert(db, replicas),
             None => self.own.remove(&db),
@@ -80,7 +80,7 @@ impl Replicas {
     }
 
     /// Formats the overrides as `database=N` pairs, such as `5=2,7=1`.
-    pub fn own_text(&self) -> String {
+    pub(crate) fn own_text(&self) -> String {
         let own: Vec<String> = self
             .own
             .iter()

@@ -48,12 +48,12 @@ impl Token {
     }
 
     /// Returns the lowest token of `slot`.
-    pub fn first_of(slot: Slot) -> Token {
+    pub(crate) fn first_of(slot: Slot) -> Token {
         Token(u64::from(slot.0) << HASH_BITS)
     }
 
     /// Returns the highest token of `slot`.
-    pub fn last_of(slot: Slot) -> Token {
+    pub(crate) fn last_of(slot: Slot) -> Token {
         Token(Token::first_of(slot).0 | ((1 << HASH_BITS) - 1))
     }
 
@@ -79,7 +79,7 @@ impl Token {
 
 /// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
 /// and the next `}`, or the whole key if that tag is missing or empty.
-pub fn hashtag(key: &[u8]) -> &[u8] {
+pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
     let tag = memchr(b'{', key).and_then(|open| {
         let rest = key.get(open + 1..)?;
         rest.get(..memchr(b'}', rest)?)

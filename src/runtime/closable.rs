@@ -19,7 +19,7 @@ use crate::storage::{
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A store that can be closed while it is shared.
-pub struct ClosableStore {
+pub(crate) struct ClosableStore {
     inner: ArcSwapOption<Box<dyn Store>>,
     fingerprint: Fingerprint,
     boot: u128,
@@ -28,7 +28,7 @@ pub struct ClosableStore {
 }
 
 impl ClosableStore {
-    pub fn new(store: Box<dyn Store>) -> ClosableStore {
+    pub(crate) fn new(store: Box<dyn Store>) -> ClosableStore {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         ClosableStore {
             blobs: store.blobs(),
@@ -39,7 +39,7 @@ impl ClosableStore {
     }
 
     /// Blocks up to `timeout` for calls in progress, then drops the store. Returns false if a call is still running.
-    pub fn close(&self, timeout: Duration) -> bool {
+    pub(crate) fn close(&self, timeout: Duration) -> bool {
         let Some(mut store) = self.inner.swap(None) else {
             return true;
         };

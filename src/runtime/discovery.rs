@@ -26,7 +26,7 @@ const JOIN_PAUSE: Duration = Duration::from_millis(300);
 const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
 
 /// Joins a cluster through any of `seeds`, retrying indefinitely. Returns `None` if this node should create a new cluster.
-pub async fn join(
+pub(crate) async fn join(
     config: &Config,
     seeds: &Seeds,
     listeners: &Listeners,
@@ -139,7 +139,7 @@ async fn what_is_at(address: &str) -> Option<String> {
 }
 
 /// Returns the first of `seeds` that belongs to another cluster. Used by a node without peers.
-pub async fn find_strangers(
+pub(crate) async fn find_strangers(
     seeds: &[String],
     introduction: &Introduction,
     membership: &Membership,
@@ -164,7 +164,7 @@ pub async fn find_strangers(
 ///
 /// The search continues after the first response, since after an address change the members may have reconnected in separate
 /// groups.
-pub async fn search(introduction: &Introduction, node: &Node) -> bool {
+pub(crate) async fn search(introduction: &Introduction, node: &Node) -> bool {
     // Use the whole `join` list: a name that resolved to this node at startup may also resolve to others.
     let join = introduction.policy.settings.config().join.clone();
     let names = node.members.addresses_to_search(&join);
@@ -196,7 +196,7 @@ async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool
 
 /// Searches for missing members indefinitely. A node without peers also checks whether its seeds belong to a cluster that was
 /// down when it started.
-pub async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
+pub(crate) async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
     let mut searched = Instant::now();
     loop {
         sleep(SEARCH_PAUSE.0).await;
@@ -205,7 +205,7 @@ pub async fn keep_searching(seeds: Seeds, introduction: Introduction, current: C
             search(&introduction, &node).await;
             searched = Instant::now();
         }
-        if node.coordinator.view.load().is_alone()
+        if node.coordinator.view().load().is_alone()
             && let Some(me) = node.member()
             && let Some(claim) =
                 find_strangers(&seeds.others, &introduction, &node.membership(), &me).await

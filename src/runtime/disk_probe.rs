@@ -13,7 +13,7 @@ const PROBE: &str = "PROBE";
 const PROBE_BYTES: usize = 256 * 1024;
 
 /// Writes, syncs and removes a file in `dir`.
-pub fn probe(dir: &Path) -> io::Result<()> {
+pub(crate) fn probe(dir: &Path) -> io::Result<()> {
     let path = dir.join(PROBE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(&vec![0x5a; PROBE_BYTES])?;
@@ -24,7 +24,7 @@ pub fn probe(dir: &Path) -> io::Result<()> {
 }
 
 /// Runs operations on a disk that may hang: one at a time, and no new one while one hangs.
-pub struct Questions<T> {
+pub(crate) struct Questions<T> {
     asked: Option<JoinHandle<T>>,
 }
 
@@ -37,7 +37,7 @@ impl<T> Default for Questions<T> {
 impl<T: Send + 'static> Questions<T> {
     /// Starts an operation and waits up to `time_limit`; `None` on timeout. A late result goes to
     /// the next caller.
-    pub async fn ask(
+    pub(crate) async fn ask(
         &mut self,
         time_limit: Duration,
         question: impl FnOnce() -> T + Send + 'static,

@@ -19,13 +19,13 @@ const HANDOVER: Duration = Duration::from_millis(200);
 /// The number of attempts to move a thread's tasks to another thread.
 const HANDOVERS: u32 = 5;
 
-pub struct TokioEnv {
+pub(crate) struct TokioEnv {
     links: Arc<Links>,
 }
 
 impl TokioEnv {
     /// An environment that reaches peers over `links`.
-    pub fn new(links: Arc<Links>) -> Self {
+    pub(crate) fn new(links: Arc<Links>) -> Self {
         TokioEnv { links }
     }
 }
@@ -77,7 +77,7 @@ impl Env for TokioEnv {
 }
 
 /// Milliseconds since the Unix epoch; 0 for a clock before it.
-pub fn wall_ms() -> u64 {
+pub(crate) fn wall_ms() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64)
@@ -94,7 +94,7 @@ fn uptime_ms() -> u64 {
 }
 
 /// Returns a cryptographically secure random number.
-pub fn random() -> u64 {
+pub(crate) fn random() -> u64 {
     let mut bytes = [0; 8];
     // Ids would not be unique without system randomness, so a failure is fatal.
     getrandom::fill(&mut bytes).unwrap_or_else(|error| {

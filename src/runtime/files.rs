@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 const MOST_PLACES: u64 = 1 << 16;
 
 /// Moves a peer connection to a descriptor above those of clients, if one is free.
-pub fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
+pub(crate) fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
     let places = getrlimit(Resource::Nofile)
         .current
         .unwrap_or(MOST_PLACES)

@@ -26,9 +26,9 @@ pub type LoadFile = fn(&FirstLoad, OwnNode) -> Result<(), StartError>;
 pub struct FirstLoad {
     /// The file, or the manifest of a multi-part AOF.
     pub path: PathBuf,
-    pub is_aof: bool,
+    pub(crate) is_aof: bool,
     /// The value of `aof-load-truncated`.
-    pub accepts_truncated: bool,
+    pub(crate) accepts_truncated: bool,
     /// The importer's state directory.
     pub state: PathBuf,
 }

@@ -30,27 +30,27 @@ const RIVAL_KEY: &[u8] = b"rival";
 
 /// Evidence that this node belongs to another cluster, from a peer's handshake or the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterClaim {
+pub(crate) struct ClusterClaim {
     /// The `host:peer-port` of a node in the other cluster.
-    pub at: String,
+    pub(crate) at: String,
     /// A description of both clusters, for messages.
-    pub clusters: String,
+    pub(crate) clusters: String,
 }
 
 /// The first report that this node is a member of another cluster. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
+pub(crate) struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
 
 impl Claims {
     /// Records that another cluster claims this node. Only the first claim is kept.
-    pub fn make(&self, claim: ClusterClaim) {
+    pub(crate) fn make(&self, claim: ClusterClaim) {
         if self.0.0.set(claim).is_ok() {
             self.0.1.notify_one();
         }
     }
 
     /// Waits until another cluster claims this node as a member.
-    pub async fn made(&self) -> ClusterClaim {
+    pub(crate) async fn made(&self) -> ClusterClaim {
         loop {
             if let Some(claim) = self.0.0.get() {
                 return claim.clone();
@@ -62,7 +62,7 @@ impl Claims {
 
 /// Why a node stopped without a shutdown request.
 #[derive(Debug)]
-pub enum Halt {
+pub(crate) enum Halt {
     Failed(StartError),
     /// The node holds no data and restarts to join another cluster, through this address or its `join` setting.
     Restart(Option<String>),
@@ -76,7 +76,7 @@ impl From<StartError> for Halt {
 
 /// Stops a node that another cluster claims as a member, and decides whether it can join that cluster. Writes stop before the
 /// check for data.
-pub fn end_claimed(
+pub(crate) fn end_claimed(
     node: &Node,
     open: OpenStore,
     config: &Config,
@@ -110,7 +110,7 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
 }
 
 /// Requests a restart to join the cluster that claims this node. The node must hold no client writes.
-pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
+pub(crate) fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
     tracing::warn!(
         "This node holds no data: it discards its own cluster, and joins {} ({})",
         claim.at,
@@ -120,14 +120,14 @@ pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
 }
 
 /// Returns the stored address of another cluster that claimed this node as a member.
-pub fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
+pub(crate) fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
     Ok(store
         .get(Space::Node, RIVAL_KEY)?
         .and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
 }
 
 /// Returns the error for a node that holds data but is also a member of another cluster.
-pub fn two_truths(
+pub(crate) fn two_truths(
     config: &Config,
     ClusterClaim { at, clusters }: &ClusterClaim,
     held: &str,
@@ -141,7 +141,7 @@ pub fn two_truths(
 }
 
 /// Discards the node's store and re-executes the program. Returns only on failure.
-pub fn restart(config: &Config, join: Option<String>) -> StartError {
+pub(crate) fn restart(config: &Config, join: Option<String>) -> StartError {
     if let Err(error) = format::start_over(&config.dir) {
         return StartError::because(error);
     }
@@ -160,7 +160,7 @@ pub fn restart(config: &Config, join: Option<String>) -> StartError {
 }
 
 /// Logs configured values of `partitions` and `replicas` that the existing cluster overrides.
-pub fn note_fixed(config: &Config, membership: &Membership) {
+pub(crate) fn note_fixed(config: &Config, membership: &Membership) {
     if membership.partitions.count() != config.partitions {
         let count = membership.partitions.count();
         tracing::info!(
@@ -178,16 +178,16 @@ pub fn note_fixed(config: &Config, membership: &Membership) {
 }
 
 /// The `join` list, as it resolves at the start.
-pub struct Seeds {
+pub(crate) struct Seeds {
     /// The addresses of other nodes.
-    pub others: Vec<String>,
+    pub(crate) others: Vec<String>,
     /// Whether this node is first in the `join` list, and so may create a cluster.
-    pub is_first: bool,
+    pub(crate) is_first: bool,
 }
 
 impl Seeds {
     /// Finds this node in its `join` list.
-    pub fn of(config: &Config) -> Seeds {
+    pub(crate) fn of(config: &Config) -> Seeds {
         let others = config.join.iter().filter(|it| !is_own(config, it));
         let others: Vec<String> = others.cloned().collect();
         Seeds {
@@ -225,10 +225,10 @@ fn is_own(config: &Config, address: &str) -> bool {
 
 impl Introduction {
     /// Waits until another cluster claims this node as a member. Never resolves if the node has peers.
-    pub async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
+    pub(crate) async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
         loop {
             let claim = self.claims.made().await;
-            if current.get().coordinator.view.load().is_alone() {
+            if current.get().coordinator.view().load().is_alone() {
                 return claim;
             }
             tracing::warn!(

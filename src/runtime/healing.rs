@@ -39,13 +39,13 @@ const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether startup failed on a damaged store and should be retried with an empty one.
-pub fn is_start_repeated(config: &Config) -> bool {
+pub(crate) fn is_start_repeated(config: &Config) -> bool {
     !HAS_STARTED.load(Ordering::Relaxed) && aside::is_ordered(&config.dir)
 }
 
 /// Marks a damaged store for replacement at the next start attempt, if other nodes also own its keys. Returns the error for this
 /// attempt.
-pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
+pub(crate) fn give_up_store(config: &Config, what: impl Display) -> StartError {
     metrics::DAMAGE_FOUND.increment();
     let dir = &config.dir;
     let damaged = format!("{} is damaged: {what}", dir.display());
@@ -64,7 +64,7 @@ pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
 }
 
 /// Converts a read failure at startup into an error. A damaged store is marked for replacement if possible.
-pub fn unreadable(config: &Config, error: &StoreError) -> StartError {
+pub(crate) fn unreadable(config: &Config, error: &StoreError) -> StartError {
     match error {
         StoreError::Damaged(what) => give_up_store(config, FileCheck::explain(&config.dir, what)),
         error => StartError(format!("{}: {error}", config.dir.display())),
@@ -164,7 +164,7 @@ fn is_short_of_room(node: &Node, dir: &Path) -> bool {
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     let replica = node.replica();
     // If all peers were removed, the node ends its recovery without fetching data, so keep the damaged store.
-    if !replica.identity().is_amnesiac() && !node.coordinator.view.load().is_alone() {
+    if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_alone() {
         replica.committer().sync().map_err(io::Error::other)?;
         aside::remove(dir)?;
         tracing::info!("The store is refilled, and the damaged one is deleted");
@@ -178,7 +178,7 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
 /// change often, and rule 6 (amnesia) restores them. Blocks.
 fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
-    if copy.is_none() && node.coordinator.view.load().is_alone() {
+    if copy.is_none() && node.coordinator.view().load().is_alone() {
         return Ok(());
     }
     let mut rows = Batch::new();

@@ -54,10 +54,10 @@ const WELL: Duration = Duration::from_secs(60);
 const TRIES: u32 = 5;
 
 /// A store that is open, and the threads that write to it.
-pub struct OpenStore {
-    pub store: Arc<ClosableStore>,
+pub(crate) struct OpenStore {
+    pub(crate) store: Arc<ClosableStore>,
     /// The committer's threads.
-    pub committing: Vec<JoinHandle<()>>,
+    pub(crate) committing: Vec<JoinHandle<()>>,
 }
 
 /// Why the node cannot keep running.
@@ -75,7 +75,7 @@ struct Left {
 }
 
 /// Watches the store, and reopens it after a failure.
-pub struct Keeper {
+pub(crate) struct Keeper {
     settings: Arc<Settings>,
     server: Arc<Server>,
     current: CurrentNode,
@@ -95,7 +95,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// A keeper of the server's node, whose open store is `open`.
-    pub fn new(
+    pub(crate) fn new(
         server: Arc<Server>,
         env: Arc<TokioEnv>,
         links: Arc<Links>,
@@ -120,7 +120,7 @@ impl Keeper {
     }
 
     /// Monitors the store until the node ceases to be a member or the store is unrecoverable.
-    pub async fn run(&mut self) -> Ended {
+    pub(crate) async fn run(&mut self) -> Ended {
         let mut mentioned = Instant::now();
         loop {
             let node = self.current.get();
@@ -155,7 +155,7 @@ impl Keeper {
     }
 
     /// Returns the currently open store.
-    pub fn into_store(self) -> OpenStore {
+    pub(crate) fn into_store(self) -> OpenStore {
         self.open
     }
 

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::thread;
 
 /// Calls `then` when standard input closes. Any input is discarded.
-pub fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Result<()> {
+pub(crate) fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name("lifeline".to_owned())
         .spawn(move || until_closed(io::stdin(), then))

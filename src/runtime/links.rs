@@ -62,7 +62,7 @@ type Trusted = (Stream, Protection);
 type Answer = Result<Response, CallError>;
 
 /// This node's outgoing links to its peers.
-pub struct Links {
+pub(crate) struct Links {
     links: DashMap<NodeId, Arc<Link>>,
     /// The maximum bytes of queued requests per peer.
     most_waiting: usize,
@@ -106,7 +106,7 @@ struct LinkState {
 
 impl Links {
     /// Creates an empty set of links. Each queues up to `most_waiting` bytes, capped at `MAX_WAITING_BYTES`.
-    pub fn new(most_waiting: usize) -> Links {
+    pub(crate) fn new(most_waiting: usize) -> Links {
         Links {
             links: DashMap::new(),
             most_waiting: most_waiting.min(MAX_WAITING_BYTES),
@@ -114,7 +114,7 @@ impl Links {
     }
 
     /// Sends a request and returns a future for the response, without a timeout.
-    pub fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
+    pub(crate) fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
         let Some(link) = self.links.get(&to).map(|link| link.value().clone()) else {
             return ready(Err(CallError::NotSent)).boxed();
         };
@@ -127,7 +127,7 @@ impl Links {
     }
 
     /// Keeps a link to each member that the node knows, for as long as the process runs.
-    pub async fn keep(self: Arc<Self>, current: CurrentNode, introduction: Introduction) {
+    pub(crate) async fn keep(self: Arc<Self>, current: CurrentNode, introduction: Introduction) {
         loop {
             self.begin_missing(&current, &introduction);
             sleep(RETRY.0).await;
@@ -135,14 +135,14 @@ impl Links {
     }
 
     /// Skips the reconnect backoff for a peer that has just connected to this node.
-    pub fn is_there(&self, id: NodeId) {
+    pub(crate) fn is_there(&self, id: NodeId) {
         if let Some(link) = self.links.get(&id) {
             link.there.notify_waiters();
         }
     }
 
     /// Reports the connected peers to a node that was recreated after a store failure.
-    pub fn introduce(&self, node: &Node) {
+    pub(crate) fn introduce(&self, node: &Node) {
         let up = self
             .links
             .iter()
@@ -155,7 +155,7 @@ impl Links {
 
     /// Waits until each member was reached or found unreachable. Before that, this node's view is
     /// too incomplete to serve clients.
-    pub async fn first_attempts(&self, current: &CurrentNode, introduction: &Introduction) {
+    pub(crate) async fn first_attempts(&self, current: &CurrentNode, introduction: &Introduction) {
         self.begin_missing(current, introduction);
         let attempts: Vec<_> = self.links.iter().map(|it| it.tried.subscribe()).collect();
         let tried = async {
@@ -171,7 +171,7 @@ impl Links {
         let node = current.get();
         for id in node
             .coordinator
-            .view
+            .view()
             .load()
             .nodes
             .keys()
@@ -294,7 +294,7 @@ impl Link {
             let node = current.get();
             let peer = node
                 .coordinator
-                .view
+                .view()
                 .load()
                 .nodes
                 .get(&id)

@@ -33,12 +33,12 @@ use crate::tls::Stream;
 const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// The timeout for probing an address, and for draining a rejected connection.
-pub const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The handshake error kind for a connecting node that has been removed from the cluster.
-pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
+pub(crate) const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
 /// The handshake error kind for a peer that belongs to another cluster.
-pub const STRANGER: ErrorKind = ErrorKind::Unsupported;
+pub(crate) const STRANGER: ErrorKind = ErrorKind::Unsupported;
 
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
@@ -47,26 +47,26 @@ pub struct NoCluster(NodeId);
 
 impl NoCluster {
     /// Returns the peer's id if `error` wraps a [`NoCluster`].
-    pub fn sender(error: &Error) -> Option<NodeId> {
+    pub(crate) fn sender(error: &Error) -> Option<NodeId> {
         Some(error.get_ref()?.downcast_ref::<NoCluster>()?.0)
     }
 }
 
 /// The identity and settings that this node uses in every handshake.
 #[derive(Clone)]
-pub struct Introduction {
-    pub cluster_name: String,
-    pub name: String,
+pub(crate) struct Introduction {
+    pub(crate) cluster_name: String,
+    pub(crate) name: String,
     /// The TLS and secret settings for peer links.
-    pub policy: LinkPolicy,
+    pub(crate) policy: LinkPolicy,
     /// Records whether another cluster claims this node as a member.
-    pub claims: Claims,
+    pub(crate) claims: Claims,
     /// Where failed handshakes are recorded for `status`.
-    pub failures: Arc<LinkFailures>,
+    pub(crate) failures: Arc<LinkFailures>,
 }
 
 impl Introduction {
-    pub fn of(server: &Server) -> Introduction {
+    pub(crate) fn of(server: &Server) -> Introduction {
         let config = server.settings().config();
         Introduction {
             cluster_name: config.cluster_name.clone(),
@@ -81,13 +81,13 @@ impl Introduction {
     }
 
     /// Returns the handshake parameters of a running member.
-    pub fn hello(&self, node: &Node) -> Greeting {
+    pub(crate) fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
         self.hello_as(Some(membership.cluster), membership.members.get(&node.me))
     }
 
     /// Returns the handshake parameters for use during startup. Without a `cluster`, they request to join one.
-    pub fn hello_as(&self, cluster: Option<ClusterId>, member: Option<&Member>) -> Greeting {
+    pub(crate) fn hello_as(&self, cluster: Option<ClusterId>, member: Option<&Member>) -> Greeting {
         Greeting {
             introduction: self.clone(),
             cluster,
@@ -98,7 +98,7 @@ impl Introduction {
 }
 
 /// The parameters of one outgoing handshake.
-pub struct Greeting {
+pub(crate) struct Greeting {
     introduction: Introduction,
     cluster: Option<ClusterId>,
     member: Option<Member>,
@@ -108,7 +108,7 @@ pub struct Greeting {
 
 impl Greeting {
     /// Records how a handshake with a member has ended.
-    pub fn record(&self, member: NodeId, error: Option<&Error>) {
+    pub(crate) fn record(&self, member: NodeId, error: Option<&Error>) {
         let is_refusal =
             |error: &&Error| matches!(error.kind(), ErrorKind::PermissionDenied | STRANGER);
         let why = error.filter(is_refusal).map(Error::to_string);
@@ -118,7 +118,7 @@ impl Greeting {
     }
 
     /// Sets the member that is expected at the dialled address.
-    pub fn seeking(self, peer: &Member) -> Greeting {
+    pub(crate) fn seeking(self, peer: &Member) -> Greeting {
         Greeting {
             seeks: Some((peer.id, peer.name.clone())),
             ..self
@@ -142,7 +142,10 @@ pub struct Welcome {
 
 impl Welcome {
     /// The connection, if the `expected` member is at its other end: see rule 15 (identity).
-    pub async fn link_to(mut self, expected: NodeId) -> std::io::Result<(Stream, Protection)> {
+    pub(crate) async fn link_to(
+        mut self,
+        expected: NodeId,
+    ) -> std::io::Result<(Stream, Protection)> {
         if self.sender.is_none() {
             self.sender = timeout(DESCRIBE_TIMEOUT, ask_for_id(&mut self.stream)).await??;
         }
@@ -192,7 +195,7 @@ pub(super) fn abandon(stream: &TcpStream) {
 }
 
 /// Connects to a peer and performs the handshake.
-pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
+pub(crate) async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     let policy = &greeting.introduction.policy;
     let connect = || async { TcpStream::connect(addr).await.inspect(tune) };
     let plain = || async { greet(Stream::Plain(connect().await?), greeting).await };
@@ -232,7 +235,7 @@ fn explain_tls(error: Error) -> Error {
 
 /// Reports a TLS mismatch to the peer in plaintext. After a bare disconnect, the peer would consider this node down and might
 /// create its own cluster.
-pub async fn refuse_encryption(socket: TcpStream) {
+pub(crate) async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
     refuse(&mut stream, Objection::Encryption).await;
     let _ = stream.shutdown().await;
@@ -316,7 +319,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
 
 /// Accepts a peer's handshake. On success, returns the link, the peer's identity, and the request
 /// bytes that have arrived already.
-pub async fn accept(
+pub(crate) async fn accept(
     stream: &mut Stream,
     node: &Node,
     introduction: &Introduction,
@@ -410,7 +413,7 @@ pub async fn accept(
 }
 
 /// Accepts a handshake and replies that this node, `me`, belongs to no cluster.
-pub async fn accept_without_cluster(
+pub(crate) async fn accept_without_cluster(
     stream: &mut Stream,
     me: NodeId,
     introduction: &Introduction,

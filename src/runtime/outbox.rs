@@ -22,7 +22,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     /// Adds the frame whose body `write` appends.
-    pub fn push(&mut self, id: u64, is_urgent: bool, write: impl FnOnce(&mut BytesMut)) {
+    pub(crate) fn push(&mut self, id: u64, is_urgent: bool, write: impl FnOnce(&mut BytesMut)) {
         if is_urgent && !self.closed.is_empty() {
             return put_frame(&mut self.urgent, id, write);
         }
@@ -35,7 +35,7 @@ impl Outbox {
     }
 
     /// Removes the next batch to write, with the id of its last frame (0 for urgent frames).
-    pub fn take(&mut self) -> (BytesMut, u64) {
+    pub(crate) fn take(&mut self) -> (BytesMut, u64) {
         if !self.urgent.is_empty() {
             return (std::mem::take(&mut self.urgent), 0);
         }
@@ -46,11 +46,11 @@ impl Outbox {
     }
 
     /// Returns the number of queued bytes.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.urgent.len() + self.closed_bytes + self.open.0.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }

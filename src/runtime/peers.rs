@@ -69,7 +69,7 @@ impl Answers {
 }
 
 /// Accepts peers for as long as the listener lives.
-pub async fn accept_peers(
+pub(crate) async fn accept_peers(
     listener: TcpListener,
     current: CurrentNode,
     links: Arc<Links>,
@@ -97,7 +97,7 @@ pub async fn accept_peers(
 }
 
 /// Replies to every incoming handshake that this node, `me`, belongs to no cluster.
-pub async fn answer_without_cluster(
+pub(crate) async fn answer_without_cluster(
     listeners: &[TcpListener],
     me: NodeId,
     introduction: &Introduction,

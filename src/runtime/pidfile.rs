@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 /// The pid file. It is removed on drop if it still contains this process's id.
 #[derive(Debug)]
-pub struct PidFile(PathBuf);
+pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
     /// Writes the pid file, overwriting a stale one.
-    pub fn write(path: &Path) -> Option<PidFile> {
+    pub(crate) fn write(path: &Path) -> Option<PidFile> {
         match fs::write(path, content()) {
             Ok(()) => Some(PidFile(path.to_owned())),
             Err(error) => {

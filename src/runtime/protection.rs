@@ -15,31 +15,31 @@ use crate::peer::handshake::LinkSecret;
 use crate::tls::Tls;
 
 /// How often a link is checked against the TLS and secret settings.
-pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The encryption and secret that a peer connection uses.
 #[derive(Clone, PartialEq)]
-pub struct Protection {
-    pub tls: bool,
+pub(crate) struct Protection {
+    pub(crate) tls: bool,
     /// The secret with which both sides authenticated.
-    pub secret: LinkSecret,
+    pub(crate) secret: LinkSecret,
 }
 
 /// The TLS and secret settings for peer links.
 #[derive(Clone)]
-pub struct LinkPolicy {
-    pub settings: Arc<Settings>,
-    pub tls: Arc<Tls>,
+pub(crate) struct LinkPolicy {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) tls: Arc<Tls>,
 }
 
 impl LinkPolicy {
     /// Returns the value of `tls-cluster`.
-    pub fn encryption(&self) -> Requirement {
+    pub(crate) fn encryption(&self) -> Requirement {
         self.settings.config().tls.cluster
     }
 
     /// Returns the secret used to authenticate incoming peer connections.
-    pub fn secret(&self) -> LinkSecret {
+    pub(crate) fn secret(&self) -> LinkSecret {
         LinkSecret::derive(
             self.settings
                 .config()
@@ -51,7 +51,7 @@ impl LinkPolicy {
     }
 
     /// Returns the accepted secrets: the alternate one, if set, and the primary one.
-    pub fn secrets(&self) -> Vec<LinkSecret> {
+    pub(crate) fn secrets(&self) -> Vec<LinkSecret> {
         let config = self.settings.config();
         let alternate = config
             .alternate_secret
@@ -61,12 +61,12 @@ impl LinkPolicy {
     }
 
     /// Returns whether `link` already uses the preferred encryption and the primary secret.
-    pub fn prefers(&self, link: &Protection) -> bool {
+    pub(crate) fn prefers(&self, link: &Protection) -> bool {
         (link.tls || self.encryption() == Requirement::No) && link.secret == self.secret()
     }
 
     /// Resolves with an error once the settings have disallowed `link` for the grace period.
-    pub async fn revokes(&self, link: &Protection) -> io::Error {
+    pub(crate) async fn revokes(&self, link: &Protection) -> io::Error {
         let counts = || {
             (link.tls || self.encryption() != Requirement::Yes)
                 && self.secrets().contains(&link.secret)

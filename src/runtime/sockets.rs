@@ -18,7 +18,7 @@ use crate::server::listener::{ClientPort, Listener};
 use crate::server::{Server, admin};
 
 /// Everything this node listens on.
-pub struct Listeners {
+pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
@@ -28,7 +28,7 @@ pub struct Listeners {
 
 impl Listeners {
     /// Binds all ports that the configuration names.
-    pub fn bind(config: &Config) -> Result<Listeners, StartError> {
+    pub(crate) fn bind(config: &Config) -> Result<Listeners, StartError> {
         let backlog = config.tcp_backlog;
         let mut clients = Vec::new();
         for (port, kind) in [
@@ -61,7 +61,7 @@ impl Listeners {
 
     /// Binds the Unix socket, if configured. A failure is not fatal if the node has a TCP port, because version 0.2.0 ignored the
     /// setting.
-    pub fn bind_unix(&mut self, config: &Config) -> Result<Option<SocketFile>, StartError> {
+    pub(crate) fn bind_unix(&mut self, config: &Config) -> Result<Option<SocketFile>, StartError> {
         let Some(path) = &config.unix_socket else {
             return Ok(None);
         };
@@ -84,11 +84,11 @@ impl Listeners {
     }
 
     /// Returns the peer listeners; empty after `serve_peers`.
-    pub fn peers(&self) -> &[TcpListener] {
+    pub(crate) fn peers(&self) -> &[TcpListener] {
         &self.peers
     }
 
-    pub fn serve_peers(
+    pub(crate) fn serve_peers(
         &mut self,
         current: &CurrentNode,
         links: &Arc<Links>,
@@ -105,7 +105,7 @@ impl Listeners {
     }
 
     /// Frees all ports.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         for task in self.serving {
             task.abort();
             let _ = task.await;
@@ -113,7 +113,7 @@ impl Listeners {
     }
 
     /// Starts accepting client and admin connections.
-    pub fn serve(&mut self, server: &Arc<Server>) {
+    pub(crate) fn serve(&mut self, server: &Arc<Server>) {
         for listener in self.admin.drain(..) {
             self.serving
                 .push(tokio::spawn(admin::serve(listener, server.clone())));
@@ -187,7 +187,7 @@ fn is_in_use(error: &std::io::Error) -> bool {
 
 /// Returns the host announced to peers: the configured one, or else the first non-wildcard bind address. If empty, peers use the
 /// connection's source address.
-pub fn announced_host(config: &Config) -> String {
+pub(crate) fn announced_host(config: &Config) -> String {
     let concrete = config
         .peer_bind
         .iter()

@@ -9,17 +9,17 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use crate::config::Supervised;
 
 /// The variable in which systemd names its socket: a path, or `@` and an abstract name.
-pub const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// The environment variable that marks a daemonized child, whose parent reads its standard error.
-pub const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
+pub(crate) const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
 
 /// The line that a daemonized node writes to standard error when it is ready.
-pub const READY: &str = "ready";
+pub(crate) const READY: &str = "ready";
 
 /// The recipient of readiness notifications.
 #[derive(Debug)]
-pub enum Supervisor {
+pub(crate) enum Supervisor {
     Nobody,
     /// systemd, or a compatible supervisor.
     Systemd(SocketAddr),
@@ -29,7 +29,7 @@ pub enum Supervisor {
 
 impl Supervisor {
     /// Detects the supervisor from the `supervised` setting and the environment.
-    pub fn find(supervised: Supervised) -> Supervisor {
+    pub(crate) fn find(supervised: Supervised) -> Supervisor {
         match Supervisor::of(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
             Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => {
                 Supervisor::Starter
@@ -54,12 +54,12 @@ impl Supervisor {
         }
     }
 
-    pub fn is_systemd(&self) -> bool {
+    pub(crate) fn is_systemd(&self) -> bool {
         matches!(self, Supervisor::Systemd(_))
     }
 
     /// Reports that the node serves clients.
-    pub fn ready(&self) {
+    pub(crate) fn ready(&self) {
         if let Supervisor::Starter = self {
             // The parent may have timed out and closed the pipe.
             let _ = writeln!(io::stderr(), "{READY}");
@@ -68,7 +68,7 @@ impl Supervisor {
     }
 
     /// Reports that the node is stopping.
-    pub fn stopping(&self) {
+    pub(crate) fn stopping(&self) {
         self.notify("STOPPING=1\nSTATUS=Stopping\n");
     }
 

@@ -9,14 +9,14 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixListener;
 
 /// The socket's file. It is removed when this is dropped, unless another process has replaced it.
-pub struct SocketFile {
+pub(crate) struct SocketFile {
     path: PathBuf,
     inode: u64,
 }
 
 impl SocketFile {
     /// Listens at `path`. Without a `mode`, the umask decides who may connect.
-    pub fn listen(
+    pub(crate) fn listen(
         path: &Path,
         mode: Option<u32>,
         backlog: u32,

@@ -13,7 +13,7 @@ use crate::ring::Partitions;
 use crate::storage::{MemoryStore, Store};
 
 /// Creates the placeholder node that is used during startup.
-pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
+pub(crate) fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let Whoami { member } = Whoami::take_up(&*store, config)?;
     let me = member.id;

@@ -14,7 +14,7 @@ const MAX_CHECK_GAP: Duration = Duration::from_secs(1);
 
 /// Measures how long a progress counter has been stuck behind its target.
 #[derive(Debug, Default)]
-pub struct Watchdog {
+pub(crate) struct Watchdog {
     reached: u64,
     checked: Option<Duration>,
     still: Duration,
@@ -23,7 +23,7 @@ pub struct Watchdog {
 impl Watchdog {
     /// Returns how long work has been pending (`goal` ahead of `reached`) without progress. `now`
     /// comes from any monotonic clock.
-    pub fn check(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
+    pub(crate) fn check(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
         let since = self
             .checked
             .map_or(Duration::ZERO, |last| now.saturating_sub(last))
@@ -44,7 +44,7 @@ const USUAL_LEAST: u64 = 64 << 20;
 
 /// The free disk space that is required, by purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskNeeds {
+pub(crate) struct DiskNeeds {
     /// The value of `disk-free-min`.
     set: u64,
     /// The effective reserve. Only work that frees space may use it: deletions the first half,
@@ -60,7 +60,7 @@ pub struct DiskNeeds {
 
 impl DiskNeeds {
     /// Computes the requirements from `disk-free-min` (`set`), the disk's `size` and the store's `usage`.
-    pub fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
+    pub(crate) fn of(set: u64, size: u64, usage: &StoreUsage) -> DiskNeeds {
         let least = if set == USUAL_LEAST {
             set.min(size / 8)
         } else {
@@ -76,7 +76,7 @@ impl DiskNeeds {
     }
 
     /// Returns the free space below which only deletions are accepted; 0 if there is no limit.
-    pub fn all(&self) -> u64 {
+    pub(crate) fn all(&self) -> u64 {
         match self.least {
             0 => 0,
             least => least
@@ -86,20 +86,20 @@ impl DiskNeeds {
     }
 
     /// Returns the free space needed to accept all writes again, including space for flushes and compaction.
-    pub fn to_resume(self) -> u64 {
+    pub(crate) fn to_resume(self) -> u64 {
         [self.least / 4, self.unwritten, self.merging]
             .into_iter()
             .fold(self.least, u64::saturating_add)
     }
 
     /// Returns the requirements without the next compaction.
-    pub fn without_merge(self) -> DiskNeeds {
+    pub(crate) fn without_merge(self) -> DiskNeeds {
         DiskNeeds { merging: 0, ..self }
     }
 
     /// Which changes to accept with `free` bytes left, given the previous level `before`. A
     /// restriction is lifted only with some margin, so that it does not flap.
-    pub fn intake(&self, free: u64, before: Intake) -> Intake {
+    pub(crate) fn intake(&self, free: u64, before: Intake) -> Intake {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
         if self.is_congested || free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
             Intake::Nothing
@@ -111,17 +111,17 @@ impl DiskNeeds {
     }
 
     /// Returns whether free space is close enough to the threshold for writers to reach it at any moment.
-    pub fn is_tight(&self, free: u64) -> bool {
+    pub(crate) fn is_tight(&self, free: u64) -> bool {
         self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
     }
 
     /// Returns whether half the reserve is used, so writes must stop without waiting for peers to be notified.
-    pub fn is_urgent(&self, free: u64) -> bool {
+    pub(crate) fn is_urgent(&self, free: u64) -> bool {
         free < self.all().saturating_sub(self.least / 2)
     }
 
     /// Returns the message that explains why writes are restricted.
-    pub fn complaint(&self, free: u64) -> String {
+    pub(crate) fn complaint(&self, free: u64) -> String {
         if self.is_congested {
             return format!(
                 "too many tables wait to be merged, which needs up to {} of disk space, and {} are free",
@@ -147,7 +147,7 @@ impl DiskNeeds {
 }
 
 /// Formats a byte count in megabytes.
-pub fn mb(bytes: u64) -> String {
+pub(crate) fn mb(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / (1024.0 * 1024.0))
 }
 

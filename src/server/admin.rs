@@ -22,7 +22,7 @@ const AT_ONCE: usize = 64;
 const LINGER_BYTES: u64 = 64 * 1024;
 
 /// Serves the admin port for as long as the listener lives.
-pub async fn serve(listener: TcpListener, server: Arc<Server>) {
+pub(crate) async fn serve(listener: TcpListener, server: Arc<Server>) {
     let places = Arc::new(Semaphore::new(AT_ONCE));
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
@@ -111,7 +111,7 @@ impl Server {
             return verdict(self.health());
         }
         let server = self.clone();
-        match blocking(&*self.node().coordinator.env, move || server.metrics()).await {
+        match blocking(&**self.node().coordinator.env(), move || server.metrics()).await {
             Some(page) => (Status::Ok, page),
             None => verdict(Err(Unready::Stopping)),
         }

@@ -11,7 +11,7 @@ use crate::resp::Reply;
 
 impl Server {
     /// Begins a backup with the present settings.
-    pub fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
+    pub(crate) fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
         // The margin makes the backup fail before writes of clients do.
         let least = self.disk.lock().least;
         self.node().backups.begin_backup(

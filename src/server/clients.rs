@@ -22,7 +22,7 @@ const CROWDED_BYTES: usize = 512 << 10;
 const ALWAYS_ADMITTED: usize = 128;
 
 /// All connections of a node.
-pub struct Clients {
+pub(crate) struct Clients {
     entries: DashMap<u64, Arc<Client>>,
     /// The number of entries. Every batch reads it under `maxmemory`, and the map's `len` would lock all shards.
     count: AtomicUsize,
@@ -63,26 +63,26 @@ pub struct ClientState {
     /// The most recent command.
     pub last: Option<&'static Spec>,
     /// The bytes of incomplete requests.
-    pub query_buffer: usize,
+    pub(crate) query_buffer: usize,
     /// The bytes of replies that the client has not read.
-    pub output: usize,
+    pub(crate) output: usize,
     /// The peak size of the output buffer, in bytes.
-    pub output_peak: usize,
+    pub(crate) output_peak: usize,
     /// Unblocks the client: with an error, or as if it had timed out.
-    pub unblock: Option<oneshot::Sender<bool>>,
+    pub(crate) unblock: Option<oneshot::Sender<bool>>,
     /// The replication progress, if the client is a Redis replica.
-    pub progress: Option<Box<FollowerProgress>>,
+    pub(crate) progress: Option<Box<FollowerProgress>>,
 }
 
 /// Tracks how long a client's output buffer has exceeded its soft limit.
 #[derive(Debug, Default)]
-pub struct Unread {
+pub(crate) struct Unread {
     over_since: Option<Instant>,
 }
 
 impl Unread {
     /// Returns whether a client with `bytes` of unread output must be disconnected.
-    pub fn is_too_much(&mut self, bytes: u64, limit: &OutputLimit) -> bool {
+    pub(crate) fn is_too_much(&mut self, bytes: u64, limit: &OutputLimit) -> bool {
         let over = |most: u64| most > 0 && bytes >= most;
         if !over(limit.soft) {
             self.over_since = None;
@@ -110,12 +110,12 @@ impl Default for Clients {
 }
 
 impl Clients {
-    pub fn buffers(&self) -> &Arc<Budget> {
+    pub(crate) fn buffers(&self) -> &Arc<Budget> {
         &self.buffers
     }
 
     /// Runs a batch of requests under the concurrency limit for its size.
-    pub async fn throttle<T>(&self, bytes: usize, batch: impl Future<Output = T>) -> T {
+    pub(crate) async fn throttle<T>(&self, bytes: usize, batch: impl Future<Output = T>) -> T {
         if bytes >= STEP {
             self.large_batches.pass_bytes(bytes, batch).await
         } else {
@@ -125,19 +125,19 @@ impl Clients {
 
     /// Returns whether there are too many clients for all to keep normal-sized buffers under `maxmemory`.
     #[inline]
-    pub fn is_crowded(&self) -> bool {
+    pub(crate) fn is_crowded(&self) -> bool {
         self.len() > HEADROOM.limit() / CROWDED_BYTES
     }
 
     /// Whether connections are to keep their buffers small.
     #[inline]
-    pub fn must_be_frugal(&self) -> bool {
+    pub(crate) fn must_be_frugal(&self) -> bool {
         HEADROOM.is_limited() && (self.is_crowded() || HEADROOM.is_tight())
     }
 
     /// Returns the current maximum number of clients. While memory is exhausted, their number may not grow beyond
     /// [`ALWAYS_ADMITTED`].
-    pub fn limit(&self, config: &Config) -> usize {
+    pub(crate) fn limit(&self, config: &Config) -> usize {
         let most = max_clients(config.maxmemory, config.maxclients);
         if HEADROOM.is_exhausted() {
             most.min(self.len().max(ALWAYS_ADMITTED))
@@ -147,7 +147,7 @@ impl Clients {
     }
 
     /// Wakes the connections that have become idle, so that they free their buffers. A timer for each read would cost more.
-    pub fn wake_idle(&self) {
+    pub(crate) fn wake_idle(&self) {
         for client in &self.entries {
             if !client.is_idle.load(Ordering::Relaxed)
                 && client.state.lock().active.elapsed() >= BUFFER_IDLE_TIMEOUT
@@ -160,12 +160,12 @@ impl Clients {
         }
     }
 
-    pub fn next_id(&self) -> u64 {
+    pub(crate) fn next_id(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Registers a connection by its session's id.
-    pub fn add(&self, session: Session) -> Arc<Client> {
+    pub(crate) fn add(&self, session: Session) -> Arc<Client> {
         let (id, now) = (session.id, Instant::now());
         let state = ClientState {
             session,
@@ -193,33 +193,33 @@ impl Clients {
         client
     }
 
-    pub fn remove(&self, id: u64) {
+    pub(crate) fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     /// Closes the connections with these ids.
-    pub fn kill(&self, ids: &[u64]) {
+    pub(crate) fn kill(&self, ids: &[u64]) {
         for client in ids.iter().filter_map(|id| self.get(*id)) {
             client.kill.notify_one();
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    pub fn get(&self, id: u64) -> Option<Arc<Client>> {
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }
 
     /// Returns all clients, ordered by id.
-    pub fn all(&self) -> Vec<Arc<Client>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self
             .entries
             .iter()

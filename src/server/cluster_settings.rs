@@ -107,7 +107,7 @@ impl ClusterSettings {
     /// Applies a changed setting to the running components.
     fn apply(&self, reload: Reload, config: &Config) {
         let node = self.current.get();
-        let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
+        let (replica, quorums) = (node.replica(), node.coordinator.quorums());
         match reload {
             Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
             Reload::Quorums => {
@@ -277,10 +277,10 @@ impl ClusterSettings {
 
 /// Passes to a node the live settings that it was not constructed with. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.throttle.set_rules(rules(config));
-    node.coordinator.quorums.set_zones(config.write_zones);
+    node.coordinator.throttle().set_rules(rules(config));
+    node.coordinator.quorums().set_zones(config.write_zones);
     node.coordinator
-        .tracking
+        .tracking()
         .table()
         .set_max_keys(config.tracked_keys);
     node.coordinator.leases().set_on(config.read_leases);

@@ -29,7 +29,7 @@ use crate::storage::Ticket;
 const WAITING: usize = 12;
 
 /// State shared by the scripts that run non-atomically, command by command.
-pub struct FallbackScripts {
+pub(crate) struct FallbackScripts {
     places: Semaphore,
     warned: AtomicBool,
 }
@@ -46,7 +46,7 @@ impl Default for FallbackScripts {
 impl Calling {
     /// Runs the script on this node, with each command executed separately.
     pub(super) fn start_command_by_command(self, session: Session) -> Started {
-        if self.node.coordinator.view.load().is_alone() {
+        if self.node.coordinator.view().load().is_alone() {
             return self.run_command_by_command(session);
         }
         if !self

@@ -322,7 +322,7 @@ impl Connection {
                         return Err(End::Gone);
                     }
                     if request.args.len() >= MANY_ARGUMENTS {
-                        node.coordinator.env.step_aside();
+                        node.coordinator.env().step_aside();
                     }
                     if let Some(rest) = self.serve_one(node, request, &mut began) {
                         rest.await;
@@ -439,7 +439,7 @@ impl Connection {
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
-        self.is_alone = node.coordinator.view.load().is_alone();
+        self.is_alone = node.coordinator.view().load().is_alone();
         // A single node skips key tracking: its commands rarely wait, so those that do may delay the pipeline.
         let keys = spec
             .filter(|_| !self.is_alone)
@@ -688,7 +688,7 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One latency sample covers the batch, since all its writes waited for the same commit.
-        node.coordinator.throttle.note(began.elapsed());
+        node.coordinator.throttle().note(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed
     }

@@ -25,12 +25,12 @@ use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task}
 use crate::resp::{Arguments, Reply};
 
 /// Keys that a command touches, as hashes: two commands with one in common must not overtake each other.
-pub type TouchedKeys = SmallVec<[u64; 2]>;
+pub(crate) type TouchedKeys = SmallVec<[u64; 2]>;
 
 impl Server {
     /// Looks up the command or subcommand without checking its arity. Renamed commands get their
     /// original names back in `args`.
-    pub fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
+    pub(crate) fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         match &self.renames {
             None => crate::commands::lookup(args),
             Some(renames) => renames.lookup(args),
@@ -309,7 +309,7 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
 }
 
 /// Returns the hashes of a command's keys, or `None` if it may access any key.
-pub fn touched(spec: &Spec, args: &Arguments) -> Option<TouchedKeys> {
+pub(crate) fn touched(spec: &Spec, args: &Arguments) -> Option<TouchedKeys> {
     let named = !matches!(spec.run, Handler::Script(_));
     if !named || (!spec.flags.has(Flags::READONLY) && !spec.flags.has(Flags::WRITE)) {
         return None;

@@ -9,7 +9,7 @@ const OWN: u64 = 4096;
 const LEAST_OWN: u64 = 1536;
 
 /// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.
-pub fn allow(clients: u32) -> u32 {
+pub(crate) fn allow(clients: u32) -> u32 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let needed = u64::from(clients) + OWN;
     let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));

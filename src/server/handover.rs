@@ -31,7 +31,7 @@ use crate::resp::Reply;
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves clients to other nodes before a shutdown.
-pub struct Handover {
+pub(crate) struct Handover {
     current: CurrentNode,
     settings: Arc<Settings>,
     clients: Arc<Clients>,
@@ -78,7 +78,7 @@ impl Handover {
 
     /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
     /// Returns at once after `SHUTDOWN NOW`.
-    pub async fn hand_over(&self) {
+    pub(crate) async fn hand_over(&self) {
         let (node, time_limit) = (
             self.current.get(),
             handover_timeout(self.settings.config().shutdown_timeout),
@@ -167,14 +167,14 @@ impl Handover {
 
     /// Returns whether all slots are assigned to other nodes.
     fn answers_for_no_slot(&self) -> bool {
-        let view = self.current.get().coordinator.view.load_full();
+        let view = self.current.get().coordinator.view().load_full();
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)
     }
 
     /// `host:port` of the node to which a client should move, if any. Clients are spread over the
     /// nodes.
     fn successor(&self, client: &Session) -> Option<String> {
-        let view = self.current.get().coordinator.view.load_full();
+        let view = self.current.get().coordinator.view().load_full();
         let port = view
             .nodes
             .get(&view.me)?

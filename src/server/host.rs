@@ -265,7 +265,7 @@ impl Host for Server {
     fn sync(&self) {
         let node = self.node();
         let sync = sync_store(&node);
-        node.coordinator.env.spawn(Box::pin(async move {
+        node.coordinator.env().spawn(Box::pin(async move {
             if let Some(Err(error)) = sync.await {
                 tracing::warn!("the requested sync to disk failed: {error}");
             }
@@ -386,19 +386,22 @@ mod tests {
         let server = server();
         let coordinator = server.node().coordinator.clone();
         set(&server, "appendfsync", "always").unwrap();
-        assert_eq!(coordinator.replica.committer().policy(), SyncPolicy::Always);
+        assert_eq!(
+            coordinator.replica().committer().policy(),
+            SyncPolicy::Always
+        );
         set(&server, "write-quorum", "3").unwrap();
         assert_eq!(
             (
-                coordinator.quorums.least_write(&[]),
+                coordinator.quorums().least_write(&[]),
                 server.settings.config().read_quorum
             ),
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.throttle.step();
+        coordinator.throttle().step();
         assert_eq!(
-            coordinator.throttle.slice().reason,
+            coordinator.throttle().slice().reason,
             ThrottleReason::Unlimited
         );
         set(&server, "slowlog-max-len", "0").unwrap();
@@ -413,7 +416,7 @@ mod tests {
         assert_eq!(server.slow_commands_len(), 0);
         assert!(set(&server, "write-quorum", "4").is_err());
         assert_eq!(
-            coordinator.quorums.least_write(&[]),
+            coordinator.quorums().least_write(&[]),
             3,
             "what is refused changes nothing"
         );
@@ -426,7 +429,7 @@ mod tests {
             server
                 .node()
                 .coordinator
-                .quorums
+                .quorums()
                 .write_of(crate::base::id::Db(db))
         };
         set(&server, "database-quorum", "3 1 3").unwrap();

@@ -5,7 +5,7 @@
 use httparse::Status::{Complete, Partial};
 
 /// The most bytes that a request's head may have.
-pub const MAX_HEAD: usize = 8 * 1024;
+pub(crate) const MAX_HEAD: usize = 8 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HttpRequest<'a> {
@@ -73,7 +73,7 @@ pub fn parse(bytes: &[u8]) -> Parsed<'_> {
 }
 
 /// Encodes a response. `head_only` omits the body.
-pub fn response(status: Status, body: &str, head_only: bool) -> Vec<u8> {
+pub(crate) fn response(status: Status, body: &str, head_only: bool) -> Vec<u8> {
     let allow = if status == Status::NotAllowed {
         "Allow: GET, HEAD\r\n"
     } else {

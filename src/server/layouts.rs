@@ -23,7 +23,7 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
         OfLayout::Plan(change) => plan(node, change.as_ref()),
         OfLayout::Transfers => Ok(transfers(node)),
         OfLayout::Change(change, commits) => {
-            let before = node.coordinator.view.load_full();
+            let before = node.coordinator.view().load_full();
             let done = node
                 .layout
                 .stage_edit(&resolve_names(node, change)?, *commits);
@@ -92,7 +92,7 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, Stri
 /// Returns the current layout, the change in progress and the staged changes.
 fn layout(node: &Node) -> Reply {
     let members = node.membership();
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let settled = members.settled();
     let nodes = members.present().map(|member| {
         let (place, share) = (settled.member(member.id), settled.share(member.id));
@@ -157,7 +157,7 @@ fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
 /// The data that `change` would move. Without one: the data that the change in progress or the
 /// staged changes move.
 fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let (members, subjects) = match change {
         Some(change) => node
             .layout
@@ -242,7 +242,7 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
 /// The progress of each future owner, and how much this node has pulled.
 fn transfers(node: &Node) -> Reply {
     let members = node.membership();
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let own = node.layout.transfer();
     let took = node
         .layout

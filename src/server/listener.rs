@@ -178,7 +178,7 @@ impl Server {
         if is_sentinel {
             session.become_sentinel(config.sentinel_password.is_some());
         }
-        session.slots_seen = Some(self.node().coordinator.view.load().slots.hash);
+        session.slots_seen = Some(self.node().coordinator.view().load().slots.hash);
         if mode == ClientMode::Cluster {
             self.slots.note(&self.node());
         }

@@ -43,7 +43,7 @@ pub(super) struct LoginLimits {
 }
 
 impl LoginLimits {
-    pub fn new() -> LoginLimits {
+    pub(crate) fn new() -> LoginLimits {
         LoginLimits {
             failures: Mutex::new(Cache::new(MAX_GUESSERS)),
             logged: Mutex::default(),
@@ -52,7 +52,7 @@ impl LoginLimits {
     }
 
     /// Notes whether a connection has yet to log in.
-    pub fn set_pending(&self, client: u64, is_pending: bool) {
+    pub(crate) fn set_pending(&self, client: u64, is_pending: bool) {
         let mut pending = self.pending.lock();
         if is_pending {
             pending.entry(client).or_insert_with(Instant::now);
@@ -110,7 +110,7 @@ impl LoginLimits {
 }
 
 /// Logs clients in, and closes the connections that take too long.
-pub struct Logins {
+pub(crate) struct Logins {
     settings: Arc<Settings>,
     clients: Arc<Clients>,
     accounts: Arc<Accounts>,
@@ -195,7 +195,7 @@ impl Logins {
     }
 
     /// Ends connections that do not log in, for as long as the node runs.
-    pub async fn watch_logins(self: Arc<Self>) {
+    pub(crate) async fn watch_logins(self: Arc<Self>) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let config = self.settings.config();

@@ -18,7 +18,7 @@ const WAKING_BYTES: u64 = 3 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the division of memory for these settings on this machine.
-pub fn memory_shares(config: &Config) -> MemoryShares {
+pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
     MemoryShares::within(
         system::total_memory(),
         config.maxmemory,
@@ -38,7 +38,7 @@ pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
 
 impl Server {
     /// Keeps the process within its memory, for as long as it runs.
-    pub async fn watch_memory(self: Arc<Self>) {
+    pub(crate) async fn watch_memory(self: Arc<Self>) {
         let total = system::total_memory();
         let shares = || {
             let config = self.settings.config();
@@ -50,7 +50,7 @@ impl Server {
             HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
             self.clients.buffers().set_limit(shares.client_buffers);
             let node = self.node();
-            let env = node.coordinator.env.clone();
+            let env = node.coordinator.env().clone();
             let for_clients = self.clients.len() as u64 * WAKING_BYTES;
             blocking(&*env, move || fit(&node, &shares, for_clients)).await;
             sleep(CHECK_INTERVAL).await;

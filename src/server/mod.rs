@@ -14,42 +14,42 @@
 //! This module does not operate on keys; it passes such commands to the coordinator.
 
 mod access;
-pub mod admin;
+pub(crate) mod admin;
 mod backup;
 pub mod clients;
 mod cluster_settings;
 mod command_by_command;
 pub mod connection;
-pub mod dispatch;
-pub mod file_limit;
-pub mod follow;
-pub mod handover;
+pub(crate) mod dispatch;
+pub(crate) mod file_limit;
+pub(crate) mod follow;
+pub(crate) mod handover;
 pub mod host;
-pub mod http;
+pub(crate) mod http;
 mod layouts;
-pub mod listener;
+pub(crate) mod listener;
 mod logins;
 mod memory_gauge;
-pub mod memory_watch;
+pub(crate) mod memory_watch;
 mod migrate;
-pub mod observe;
+pub(crate) mod observe;
 mod operate;
 mod pause;
 pub mod pubsub;
-pub mod readiness;
+pub(crate) mod readiness;
 mod removal_loss;
-pub mod rename;
+pub(crate) mod rename;
 mod scripts;
 mod scrub;
 mod sentinel;
 mod shared_state;
-pub mod slots;
+pub(crate) mod slots;
 mod spreading;
-pub mod starting;
+pub(crate) mod starting;
 #[cfg(test)]
 mod testing;
 pub mod tracking;
-pub mod users;
+pub(crate) mod users;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -86,12 +86,12 @@ use self::users::Accounts;
 
 /// The space on the disk of the data directory, in bytes; 0 before the first measurement.
 #[derive(Debug, Clone, Default)]
-pub struct DiskSpace {
+pub(crate) struct DiskSpace {
     /// The bytes available to this process.
-    pub free: u64,
-    pub size: u64,
+    pub(crate) free: u64,
+    pub(crate) size: u64,
     /// With less free space than this, only deletions are accepted.
-    pub least: u64,
+    pub(crate) least: u64,
 }
 
 /// The state shared by all connections of a node.
@@ -154,7 +154,7 @@ impl Server {
             .coordinator
             .publisher()
             .set_audience(pubsub.clone());
-        let tracking = current.load().coordinator.tracking.table();
+        let tracking = current.load().coordinator.tracking().table();
         let spikes = Arc::new(Spikes::default());
         spikes.set_threshold(settings.config().latency_threshold_ms);
         let slow = Arc::new(SlowLog::new(&settings.config()));
@@ -203,15 +203,15 @@ impl Server {
     }
 
     /// Replaces the node that this server serves.
-    pub fn switch_to(self: &Arc<Self>, node: Arc<Node>) {
+    pub(crate) fn switch_to(self: &Arc<Self>, node: Arc<Node>) {
         cluster_settings::configure(&node, &self.settings.config());
         node.coordinator
             .publisher()
             .set_audience(self.pubsub.clone());
         self.register_with(&node);
-        let (former, tracking) = (self.node(), node.coordinator.tracking.clone());
+        let (former, tracking) = (self.node(), node.coordinator.tracking().clone());
         self.current.replace(node);
-        former.coordinator.tracking.set_table(Arc::default());
+        former.coordinator.tracking().set_table(Arc::default());
         tracking.set_table(self.tracking.clone());
         self.cluster_settings.apply_again();
         // A failed store may have lost user records, so store all of them again.
@@ -224,7 +224,7 @@ impl Server {
     }
 
     /// Starts the tasks that run from [`Server::open`] until the process ends.
-    pub fn spawn_background_tasks(self: &Arc<Self>) {
+    pub(crate) fn spawn_background_tasks(self: &Arc<Self>) {
         tokio::spawn(self.shared.clone().keep_equal());
         tokio::spawn(self.clone().sample_loop());
         tokio::spawn(self.clone().watch_memory());
@@ -243,7 +243,7 @@ impl Server {
         &self.settings
     }
 
-    pub fn shared(&self) -> &SharedState {
+    pub(crate) fn shared(&self) -> &SharedState {
         &self.shared
     }
 
@@ -251,28 +251,28 @@ impl Server {
         &self.tls
     }
 
-    pub fn logins(&self) -> &Arc<Logins> {
+    pub(crate) fn logins(&self) -> &Arc<Logins> {
         &self.logins
     }
 
-    pub fn scrubs(&self) -> &Arc<Scrubs> {
+    pub(crate) fn scrubs(&self) -> &Arc<Scrubs> {
         &self.scrubs
     }
 
-    pub fn handover(&self) -> &Handover {
+    pub(crate) fn handover(&self) -> &Handover {
         &self.handover
     }
 
-    pub fn link_failures(&self) -> &Arc<readiness::LinkFailures> {
+    pub(crate) fn link_failures(&self) -> &Arc<readiness::LinkFailures> {
         &self.link_failures
     }
 
-    pub fn client_register(&self) -> &Clients {
+    pub(crate) fn client_register(&self) -> &Clients {
         &self.clients
     }
 
     /// Records the latest measurement of disk space.
-    pub fn note_disk(&self, disk: DiskSpace) {
+    pub(crate) fn note_disk(&self, disk: DiskSpace) {
         *self.disk.lock() = disk;
     }
 

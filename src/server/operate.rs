@@ -54,7 +54,7 @@ impl Server {
 }
 
 pub(super) fn nodes(node: &Node) -> Reply {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let members = node.membership();
     let opinions = node.liveness.opinions();
     let opinion = |id| {
@@ -88,7 +88,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
 fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let bool_if = |known: bool, yes: bool| if known { Reply::Bool(yes) } else { Reply::Nil };
 
-    let (replica, ring) = (node.replica(), node.coordinator.view.load().ring.clone());
+    let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
     [
         (
@@ -123,7 +123,7 @@ fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
 
 /// The hints that this node keeps, by owner.
 fn hints(node: &Node) -> Reply {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let stats = node.replica().hints().stats();
     let sum = |of: fn(&HintStats) -> u64| int(stats.values().map(of).sum());
     let now = now_ms();
@@ -153,7 +153,7 @@ fn hints(node: &Node) -> Reply {
 }
 
 fn sync_status(node: &Node) -> Reply {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let (status, pairs) = (
         node.sync_schedule.sync_status(),
         node.sync_schedule.sync_pairs(),
@@ -189,7 +189,7 @@ fn sync_status(node: &Node) -> Reply {
 
 /// When a partition of this node was compared with each of its other owners.
 fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     if !view.owns(partition) {
         return Err(format!("ERR this node owns no partition {}", partition.0));
     }
@@ -205,7 +205,7 @@ fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
 
 /// Schedules immediate anti-entropy, and returns the number of (partition, peer) pairs to compare.
 fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let pairs = match scope {
         SyncScope::All => node.sync_schedule.sync_now(None, None),
         SyncScope::Partition(partition) if view.owns(*partition) => {
@@ -234,7 +234,7 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
 
 /// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
-    let throttle = &node.coordinator.throttle;
+    let throttle = node.coordinator.throttle();
     let Slice {
         bytes_per_s,
         reason,
@@ -253,7 +253,7 @@ fn background_reply(node: &Node) -> Reply {
 }
 
 fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let partitions = view.ring.partitions();
     if let Some(unknown) = which.filter(|at| at.0 >= partitions.count()) {
         return Err(format!(

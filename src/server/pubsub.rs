@@ -59,7 +59,7 @@ struct Subscriber {
 }
 
 /// The messages that are queued for one client.
-pub struct Inbox {
+pub(crate) struct Inbox {
     client: Arc<Client>,
     /// Clients of `sentinel-port` receive no published messages.
     is_sentinel: bool,
@@ -90,7 +90,7 @@ impl PubSub {
     }
 
     /// Subscribes a client to a channel or pattern; false if it was subscribed already.
-    pub fn subscribe(
+    pub(crate) fn subscribe(
         &self,
         id: u64,
         client: Arc<Client>,
@@ -112,7 +112,7 @@ impl PubSub {
 
     /// Unsubscribes a client; false if it was not subscribed. The client keeps its inbox until
     /// [`PubSub::forget`].
-    pub fn unsubscribe(&self, id: u64, kind: Subscription, name: &Bytes) -> bool {
+    pub(crate) fn unsubscribe(&self, id: u64, kind: Subscription, name: &Bytes) -> bool {
         let mut register = self.register.write();
         let Some(subscriber) = register.clients.get_mut(&id) else {
             return false;
@@ -126,7 +126,7 @@ impl PubSub {
     }
 
     /// Starts `MONITOR` for a client.
-    pub fn monitor(&self, id: u64, client: Arc<Client>) {
+    pub(crate) fn monitor(&self, id: u64, client: Arc<Client>) {
         let mut register = self.register.write();
         let inbox = register.subscriber(id, client).inbox.clone();
         if register.monitors.insert(id, inbox.clone()).is_none() && inbox.is_standalone {
@@ -136,7 +136,7 @@ impl PubSub {
     }
 
     /// Stops `MONITOR` for a client.
-    pub fn stop_monitoring(&self, id: u64) {
+    pub(crate) fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
         if register
             .monitors
@@ -150,12 +150,12 @@ impl PubSub {
     }
 
     /// Whether a client of any node monitors this one.
-    pub fn is_monitored(&self) -> bool {
+    pub(crate) fn is_monitored(&self) -> bool {
         self.monitored.load(Ordering::Relaxed) || self.subscribers.is_monitored()
     }
 
     /// Delivers `MONITOR` lines from another node.
-    pub fn show_of_peer(&self, lines: &[Bytes]) {
+    pub(crate) fn show_of_peer(&self, lines: &[Bytes]) {
         self.show_to(lines, |inbox| inbox.is_standalone);
     }
 
@@ -176,7 +176,7 @@ impl PubSub {
     }
 
     /// What a client is subscribed to.
-    pub fn subscriptions(&self, id: u64, kind: Subscription) -> Vec<Bytes> {
+    pub(crate) fn subscriptions(&self, id: u64, kind: Subscription) -> Vec<Bytes> {
         let register = self.register.read();
         let names = register
             .clients
@@ -190,7 +190,7 @@ impl PubSub {
     }
 
     /// The inbox of a client that has ever subscribed.
-    pub fn inbox(&self, id: u64) -> Option<Arc<Inbox>> {
+    pub(crate) fn inbox(&self, id: u64) -> Option<Arc<Inbox>> {
         self.register
             .read()
             .clients
@@ -227,7 +227,7 @@ impl PubSub {
 
     /// Disconnects subscribers that have been over the soft limit for too long. Call it about once
     /// a second: nothing else checks a subscriber that gets no more messages.
-    pub fn check_limits(&self) {
+    pub(crate) fn check_limits(&self) {
         let limit = self.limit();
         for subscriber in self.register.read().clients.values() {
             subscriber
@@ -242,7 +242,7 @@ impl PubSub {
 
     /// Sends a Sentinel event to this node's subscribers, formatted for each. Except on `sentinel-port`, only subscriptions to
     /// the exact channel receive it: an application that subscribes to `*` expects only its own messages.
-    pub fn send_sentinel_event(
+    pub(crate) fn send_sentinel_event(
         &self,
         channel: &'static str,
         text: impl Fn(&Session) -> Option<String>,
@@ -432,12 +432,12 @@ impl Inbox {
     }
 
     /// Waits until a message arrives.
-    pub async fn rung(&self) {
+    pub(crate) async fn rung(&self) {
         self.bell.notified().await;
     }
 
     /// Dequeues messages until their size reaches `most`. They count against the limit until [`Inbox::written`].
-    pub fn take(&self, most: usize) -> Vec<Reply> {
+    pub(crate) fn take(&self, most: usize) -> Vec<Reply> {
         let mut waiting = self.waiting.lock();
         let mut taken = Vec::new();
         while waiting.writing < most {
@@ -454,7 +454,7 @@ impl Inbox {
 
     /// Stops counting the taken messages: they are written, or count towards the connection's
     /// buffer.
-    pub fn written(&self) {
+    pub(crate) fn written(&self) {
         self.waiting.lock().writing = 0;
     }
 }

@@ -13,19 +13,19 @@ use crate::replication::availability::Availability;
 
 /// The logged reasons why this node cannot join its cluster or connect to a peer.
 #[derive(Default)]
-pub struct LinkFailures {
+pub(crate) struct LinkFailures {
     joining: Mutex<Option<String>>,
     refusals: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl LinkFailures {
     /// Records why this node has no cluster yet; `None` once it has one.
-    pub fn set_joining(&self, why: Option<&str>) {
+    pub(crate) fn set_joining(&self, why: Option<&str>) {
         *self.joining.lock() = why.map(one_line);
     }
 
     /// Records why the latest handshake with a member was refused, or that it was not.
-    pub fn set_refusal(&self, member: NodeId, why: Option<&str>) {
+    pub(crate) fn set_refusal(&self, member: NodeId, why: Option<&str>) {
         match why {
             Some(why) => self.refusals.lock().insert(member, one_line(why)),
             None => self.refusals.lock().remove(&member),
@@ -102,7 +102,7 @@ impl Server {
         if let Some(ailing) = self.ailing(node, |standing| standing.live) {
             return Err(Unready::OtherNodes(ailing));
         }
-        let (members, view) = (node.membership(), node.coordinator.view.load());
+        let (members, view) = (node.membership(), node.coordinator.view().load());
         let is_about_to_join = !node.options().joins_staged
             && members.place_of(node.me).is_none()
             && members.staged().contains(&Subject::Member(node.me));
@@ -130,7 +130,7 @@ impl Server {
                 _ => (!health.votes).then(|| format!("{name} is recovering its data")),
             }
         };
-        let view = node.coordinator.view.load();
+        let view = node.coordinator.view().load();
         let mut all: Vec<String> = view
             .nodes
             .values()

@@ -35,7 +35,7 @@ pub(super) fn removal_loss(
         for db in (0..node.options().databases).map(|db| Db(db as u8)) {
             let owners = view.ring.layout().owners_of(Region { db, partition });
             if owners.iter().any(is_removed) {
-                let quorum = usize::from(node.coordinator.quorums.write_of(db)).min(owners.len());
+                let quorum = usize::from(node.coordinator.quorums().write_of(db)).min(owners.len());
                 at_risk |= owners.iter().filter(has_no_copy).count() >= quorum;
                 lost |= owners.iter().all(is_removed);
             }

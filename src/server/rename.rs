@@ -32,7 +32,7 @@ impl Renames {
     ///
     /// # Errors
     /// As [`lookup`]. The old name of a renamed command is unknown.
-    pub fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
+    pub(crate) fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         self.translate(args, 0)?;
         let spec = lookup(args)?;
         if let Some(at) = inner_at(&Call { spec, args }) {

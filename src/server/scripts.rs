@@ -27,12 +27,12 @@ use crate::resp::{Arguments, Reply};
 
 /// A script that a client calls.
 pub(super) struct Calling {
-    pub server: Arc<Server>,
-    pub node: Arc<Node>,
-    pub found: ResolvedScript,
-    pub args: Arguments,
-    pub called: ScriptCall,
-    pub quorum: Quorum,
+    pub(crate) server: Arc<Server>,
+    pub(crate) node: Arc<Node>,
+    pub(crate) found: ResolvedScript,
+    pub(crate) args: Arguments,
+    pub(crate) called: ScriptCall,
+    pub(crate) quorum: Quorum,
 }
 
 impl Server {
@@ -170,7 +170,8 @@ impl Calling {
             );
         }
         let takes_steps = self.node.coordinator.multi_key().takes_steps(self.quorum);
-        if takes_steps && (!self.keys().is_empty() || self.node.coordinator.view.load().is_alone())
+        if takes_steps
+            && (!self.keys().is_empty() || self.node.coordinator.view().load().is_alone())
         {
             let place = self.keys().first().cloned();
             return self.start_step(session, place);
@@ -235,7 +236,7 @@ impl Calling {
         coordinator
             .scripts()
             .running()
-            .begin(&coordinator.env, name, given, function.is_some())
+            .begin(coordinator.env(), name, given, function.is_some())
     }
 
     /// The task that runs the script in the region of the key `place`.

@@ -54,7 +54,7 @@ impl State {
 }
 
 /// The state of scrubs. It outlives a store that is replaced.
-pub struct Scrubs {
+pub(crate) struct Scrubs {
     current: CurrentNode,
     settings: Arc<Settings>,
     state: Mutex<State>,
@@ -70,18 +70,19 @@ impl Scrubs {
     }
 
     /// Records why a damaged store is not replaced. Returns whether it had no such reason before.
-    pub fn set_kept(&self, kept: Option<StoreKept>) -> bool {
+    pub(crate) fn set_kept(&self, kept: Option<StoreKept>) -> bool {
         std::mem::replace(&mut self.state.lock().kept, kept).is_none()
     }
 
     /// Runs scrubs for as long as the process does.
-    pub async fn scrub_loop(self: Arc<Self>) {
+    pub(crate) async fn scrub_loop(self: Arc<Self>) {
         let mut since_ms = interval_start(&self.current.get());
         let mut not_before = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
             let node = self.current.get();
-            let age = Duration::from_millis(node.coordinator.env.now_ms().saturating_sub(since_ms));
+            let age =
+                Duration::from_millis(node.coordinator.env().now_ms().saturating_sub(since_ms));
             let is_due = self
                 .settings
                 .config()
@@ -105,7 +106,7 @@ impl Scrubs {
     }
 
     /// Repairs the damaged values that reads have detected, for as long as the process runs.
-    pub async fn repair_loop(self: Arc<Self>) {
+    pub(crate) async fn repair_loop(self: Arc<Self>) {
         let (mut pause, mut last) = (RETRY.0, Instant::now());
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -149,7 +150,7 @@ impl Scrubs {
         }
         for region in node.replica().regions().collect::<Vec<_>>() {
             let replica = node.replica().clone();
-            let verified = blocking(&*node.coordinator.env, move || {
+            let verified = blocking(&**node.coordinator.env(), move || {
                 replica.checkpoints().verify(region)
             })
             .await;
@@ -166,7 +167,7 @@ impl Scrubs {
     }
 
     async fn check_files(&self, node: &Node) -> Result<(), Fault> {
-        let (env, damage) = (&*node.coordinator.env, node.replica().damage());
+        let (env, damage) = (&**node.coordinator.env(), node.replica().damage());
         let mut unconfirmed = damage.parts();
         unconfirmed.retain(|part, _| !matches!(part, DamagedPart::Value(_)));
         let dir = self.settings.config().dir.clone();
@@ -264,7 +265,7 @@ async fn flush_wal(node: &Node) {
             std::thread::sleep(CHECK_INTERVAL / 10);
         }
     };
-    blocking(&*node.coordinator.env, flush).await;
+    blocking(&**node.coordinator.env(), flush).await;
 }
 
 fn interval_start(node: &Node) -> u64 {
@@ -275,12 +276,12 @@ fn interval_start(node: &Node) -> u64 {
         .ok()
         .flatten();
     let stored = stored.and_then(|raw| raw.first_chunk().copied().map(u64::from_be_bytes));
-    let past = stored.filter(|ms| *ms <= node.coordinator.env.now_ms());
+    let past = stored.filter(|ms| *ms <= node.coordinator.env().now_ms());
     past.unwrap_or_else(|| restart_interval(node))
 }
 
 fn restart_interval(node: &Node) -> u64 {
-    let now_ms = node.coordinator.env.now_ms();
+    let now_ms = node.coordinator.env().now_ms();
     let change = Change::put(Space::Node, SINCE_KEY, now_ms.to_be_bytes().to_vec());
     // A failure only changes the time of the first scrub after a restart.
     let _ = node.replica().committer().submit([change], &[]);

@@ -43,7 +43,7 @@ impl Sentinel {
     /// The cluster as a Sentinel client sees it.
     pub(super) fn facts(&self, session: &Session) -> SentinelFacts {
         let (config, node) = (self.settings.config(), self.current.get());
-        let view = node.coordinator.view.load();
+        let view = node.coordinator.view().load();
         let master = self.master(&view, session.tls).map(|member| member.id);
         // Members do not announce their Sentinel port, so assume the same offset from the client port as on this node.
         let own = config.sentinel_port.filter(|_| session.is_sentinel);
@@ -101,12 +101,12 @@ impl Sentinel {
     }
 
     /// Notifies subscribers whenever the master changes, for as long as the process runs.
-    pub async fn watch_master(self: Arc<Self>) {
+    pub(crate) async fn watch_master(self: Arc<Self>) {
         let mut named = [(false, None::<Member>), (true, None)];
         // A strong reference to the cluster view would block layout changes.
         let mut seen = std::sync::Weak::new();
         loop {
-            let view = self.current.get().coordinator.view.load_full();
+            let view = self.current.get().coordinator.view().load_full();
             if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
                 for (tls, former) in &mut named {
                     if let Some(new) = self.master(&view, *tls)

@@ -37,7 +37,7 @@ pub(super) enum SharedChange {
 }
 
 /// Exchanges the shared state with the peers.
-pub struct SharedState {
+pub(crate) struct SharedState {
     current: CurrentNode,
     accounts: Arc<Accounts>,
     cluster_settings: Arc<ClusterSettings>,
@@ -63,13 +63,13 @@ impl SharedState {
     }
 
     /// Reads what this node has stored. Call it before [`super::Server::switch_to`], which hands the settings to the node.
-    pub fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(crate) fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
         self.cluster_settings.read_settings(store)?;
         self.accounts.read_users(store)
     }
 
     /// At startup, fetches the peers' state and then applies edits of the local configuration files.
-    pub async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(crate) async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
         let (users, ..) = tokio::join!(
             self.accounts.take_up_users(store),
             self.cluster_settings.take_up_settings(),
@@ -80,13 +80,13 @@ impl SharedState {
     }
 
     /// Periodically reconciles the shared state with the peers.
-    pub async fn keep_equal(self: Arc<Self>) {
+    pub(crate) async fn keep_equal(self: Arc<Self>) {
         tokio::spawn(self.accounts.clone().keep_users_equal());
         loop {
             sleep(COMPARE_EVERY).await;
             self.pubsub
                 .subscribers()
-                .prune(&self.current.get().coordinator.view.load());
+                .prune(&self.current.get().coordinator.view().load());
             tokio::join!(
                 self.cluster_settings.exchange_settings(Vec::new()),
                 self.send_subscribers()
@@ -97,7 +97,7 @@ impl SharedState {
     /// Delays a reply until the live peers have received the command's change.
     pub(super) fn after_sharing(self: &Arc<Self>, change: SharedChange, reply: Reply) -> Started {
         let (this, node) = (self.clone(), self.current.get());
-        if node.coordinator.view.load().is_alone() && !matches!(change, SharedChange::Settings) {
+        if node.coordinator.view().load().is_alone() && !matches!(change, SharedChange::Settings) {
             return Started::Done(reply.into());
         }
         Started::Later(node.coordinator.detached(async move {
@@ -159,7 +159,7 @@ impl SharedState {
     }
 
     async fn send_subscribers_to(&self, peer: NodeId) {
-        let env = self.current.get().coordinator.env.clone();
+        let env = self.current.get().coordinator.env().clone();
         let time_limit = self.current.get().options().peer_timeout;
         let _ = timeout(time_limit, self.pubsub.subscribers().send(&*env, peer)).await;
     }

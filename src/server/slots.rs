@@ -46,11 +46,11 @@ impl Slots {
     }
 
     /// Records the current slot map, and returns whether it has changed.
-    pub fn note(&self, node: &Node) -> bool {
+    pub(crate) fn note(&self, node: &Node) -> bool {
         let mut kept = self.recent.lock();
         if kept
             .back()
-            .is_some_and(|latest| latest.hash == node.coordinator.view.load().slots.hash)
+            .is_some_and(|latest| latest.hash == node.coordinator.view().load().slots.hash)
         {
             return false;
         }
@@ -69,7 +69,7 @@ impl Slots {
     }
 
     /// Wakes the clients that asked for notices whenever slots move.
-    pub async fn watch_slots(self: Arc<Self>) {
+    pub(crate) async fn watch_slots(self: Arc<Self>) {
         loop {
             let moved = self.current.get().coordinator.slots_moved().clone();
             let _ = timeout(CHECK_INTERVAL, moved.notified()).await;

@@ -11,14 +11,14 @@ use crate::peer::{Request, Response, ServerRequest};
 use crate::storage::StoreError;
 
 pub(super) fn live_peers(current: &CurrentNode) -> Vec<NodeId> {
-    let view = current.get().coordinator.view.load_full();
+    let view = current.get().coordinator.view().load_full();
     let is_live_peer = |id: &NodeId| *id != view.me && view.is_live(*id);
     view.nodes.keys().copied().filter(is_live_peer).collect()
 }
 
 /// The live peers that understand a [`ServerRequest`].
 pub(super) fn sharing_peers(current: &CurrentNode) -> Vec<NodeId> {
-    let view = current.get().coordinator.view.load_full();
+    let view = current.get().coordinator.view().load_full();
     let mut peers = live_peers(current);
     peers.retain(|peer| view.can(*peer, SHARED_STATE));
     peers
@@ -29,7 +29,7 @@ pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> 
     let request = Request::Server(request);
     let calls = sharing_peers(current).into_iter().map(|peer| {
         let node = current.get();
-        let call = node.coordinator.env.call(peer, &request);
+        let call = node.coordinator.env().call(peer, &request);
         timeout(node.options().peer_timeout, call)
     });
     let answers = join_all(calls).await;
@@ -40,7 +40,7 @@ pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> 
 pub(super) fn sync_store(
     node: &Node,
 ) -> impl Future<Output = Option<Result<(), StoreError>>> + use<> {
-    let env = node.coordinator.env.clone();
+    let env = node.coordinator.env().clone();
     let committer = node.replica().committer().clone();
     async move {
         match committer.wait(committer.last()).await {

@@ -24,7 +24,7 @@ pub(super) const LOADING: &str = "LOADING Redis is loading the dataset in memory
 
 impl Server {
     /// Makes commands fail with `LOADING` until [`Server::open`].
-    pub fn keep_closed(&self) {
+    pub(crate) fn keep_closed(&self) {
         self.starting.store(true, Ordering::Relaxed);
     }
 
@@ -36,7 +36,7 @@ impl Server {
     }
 
     /// Returns whether the node is still loading its data or joining its cluster.
-    pub fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         self.starting.load(Ordering::Acquire)
     }
 

@@ -55,12 +55,12 @@ impl Env for Nowhere {
 }
 
 /// A server with the settings of `config`, and the store below it.
-pub fn server_and_store(config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
+pub(crate) fn server_and_store(config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
     server_among(1, config)
 }
 
 /// Returns a server in a cluster of `members` nodes, where all other nodes are unreachable.
-pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
+pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore>) {
     let settings = Sources {
         stdin: Some(config.to_owned()),
         ..Sources::default()
@@ -130,7 +130,7 @@ pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore
 }
 
 /// A server with the default settings.
-pub fn server() -> Arc<Server> {
+pub(crate) fn server() -> Arc<Server> {
     server_and_store("").0
 }
 

@@ -108,7 +108,7 @@ impl Server {
         }
         let (table, tracking) = (
             self.tracking.clone(),
-            self.node().coordinator.tracking.clone(),
+            self.node().coordinator.tracking().clone(),
         );
         Started::Later(Box::pin(async move {
             tracking.connect().await;
@@ -154,7 +154,7 @@ impl Server {
         } else if quorum.writer.is_none() {
             // A remote coordinator's invalidation may arrive after the reply, so invalidate locally: the client must see its own
             // write.
-            let (coordinator, view) = (&node.coordinator, node.coordinator.view.load());
+            let (coordinator, view) = (&node.coordinator, node.coordinator.view().load());
             let elsewhere = call.keys().filter(|key| {
                 view.coordinator(coordinator.region_of(session.db, key).partition) != Some(view.me)
             });

@@ -58,7 +58,7 @@ pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
 }
 
 /// Stores the users of the cluster that a node has just joined.
-pub fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
+pub(crate) fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
     if records.is_empty() {
         Ok(())
     } else {
@@ -105,7 +105,7 @@ impl Accounts {
             clients: clients.clone(),
             pubsub: pubsub.clone(),
             users: Users::new(
-                current.load().coordinator.env.random(),
+                current.load().coordinator.env().random(),
                 requirepass(&settings.config()),
             ),
             users_changed: watch::Sender::new(()),
@@ -198,7 +198,7 @@ impl Accounts {
     }
 
     /// Reads the users that this node has stored.
-    pub fn read_users(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(crate) fn read_users(&self, store: &dyn Store) -> Result<(), StoreError> {
         let rows = store.range(Space::Node, RECORDS.0, RECORDS.1, usize::MAX)?;
         let records: Decoded<Vec<_>> = rows
             .into_iter()
@@ -271,7 +271,7 @@ impl Accounts {
     /// Sends a request, merges the user records in the response, and returns the peer's digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
         let time_limit = self.current.get().options().peer_timeout;
-        let call = self.current.get().coordinator.env.call(peer, request);
+        let call = self.current.get().coordinator.env().call(peer, request);
         let Ok(Ok(Response::Users { records, digest })) = timeout(time_limit, call).await else {
             return None;
         };
@@ -302,7 +302,7 @@ impl Accounts {
     }
 
     /// Compares users with the other nodes for as long as this one runs. A cluster without users sends nothing.
-    pub async fn keep_users_equal(self: Arc<Self>) {
+    pub(crate) async fn keep_users_equal(self: Arc<Self>) {
         loop {
             sleep(COMPARE_EVERY).await;
             if self.users.digest() != 0 {
@@ -314,7 +314,10 @@ impl Accounts {
     }
 
     /// At startup, fetches the peers' users and then applies edits of the local configuration files.
-    pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
+    pub(crate) async fn take_up_users(
+        self: &Arc<Self>,
+        store: &dyn Store,
+    ) -> Result<(), StoreError> {
         join_all(
             live_peers(&self.current)
                 .into_iter()

@@ -50,20 +50,20 @@ fn first_port(at: usize) -> u16 {
 
 impl Addresses {
     /// Returns a machine's port. The first incarnation uses the initial port, which the founding members know.
-    pub fn port(&self, at: usize, incarnation: u64) -> u16 {
+    pub(crate) fn port(&self, at: usize, incarnation: u64) -> u16 {
         let moved = self.ports.get(&at).filter(|_| incarnation > 1);
         moved.copied().unwrap_or(first_port(at))
     }
 
     /// Returns the node that actually receives messages from `from` to `to`; `None` without a link.
-    pub fn route(&self, from: NodeId, to: NodeId) -> Option<NodeId> {
+    pub(crate) fn route(&self, from: NodeId, to: NodeId) -> Option<NodeId> {
         self.links
             .get(&from)
             .map_or(Some(to), |links| links.get(&to).copied())
     }
 
     /// Closes the links to a stopped node.
-    pub fn close_links_to(&mut self, id: NodeId) {
+    pub(crate) fn close_links_to(&mut self, id: NodeId) {
         for links in self.links.values_mut() {
             links.retain(|_, end| *end != id);
         }
@@ -129,7 +129,7 @@ pub(super) struct Dialler {
 
 impl Dialler {
     /// Starts dialling. Afterwards `node` reaches only the peers that it has connected to.
-    pub fn start(world: &World, node: &Arc<Node>, env: &Arc<SimEnv>) {
+    pub(crate) fn start(world: &World, node: &Arc<Node>, env: &Arc<SimEnv>) {
         world
             .net
             .addresses
@@ -149,7 +149,7 @@ impl Dialler {
     async fn keep_links(self) {
         let mut known = BTreeSet::from([self.node.me]);
         loop {
-            for id in self.node.coordinator.view.load_full().nodes.keys() {
+            for id in self.node.coordinator.view().load_full().nodes.keys() {
                 if known.insert(*id) {
                     self.env.spawn(Box::pin(self.clone().keep_link(*id)));
                 }
@@ -163,7 +163,7 @@ impl Dialler {
             Some(
                 self.node
                     .coordinator
-                    .view
+                    .view()
                     .load()
                     .nodes
                     .get(&id)?

@@ -137,7 +137,7 @@ impl Source {
         let views = nodes
             .iter()
             .filter_map(|at| self.world.node(*at))
-            .map(|(node, _)| node.coordinator.view.load_full());
+            .map(|(node, _)| node.coordinator.view().load_full());
         views
             .map(|view| view.ring.owners_of(region).to_vec())
             .collect()

@@ -48,7 +48,7 @@ fn regions(world: &World) -> Result<Vec<Owned>, String> {
         .next()
         .ok_or("no node is up")?
         .coordinator
-        .view
+        .view()
         .load_full();
     let mut all = Vec::new();
     for partition in view.ring.partitions().iter() {
@@ -86,7 +86,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
         let me = node.me;
         let replica = node.replica();
-        let view = node.coordinator.view.load_full();
+        let view = node.coordinator.view().load_full();
         let stored = |space| {
             replica
                 .store()
@@ -126,7 +126,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
 }
 
 /// Checks that all nodes agree on each partition's coordinator, and that it holds its own term.
-pub fn agree(world: &World) -> Result<(), String> {
+pub(crate) fn agree(world: &World) -> Result<(), String> {
     let nodes: Vec<Arc<Node>> = (0..world.len())
         .filter_map(|at| world.node(at))
         .map(|(node, _)| node)
@@ -134,7 +134,7 @@ pub fn agree(world: &World) -> Result<(), String> {
     for partition in world.config.partitions.iter() {
         let coordinators: BTreeSet<Option<NodeId>> = nodes
             .iter()
-            .map(|node| node.coordinator.view.load().coordinator(partition))
+            .map(|node| node.coordinator.view().load().coordinator(partition))
             .collect();
         if coordinators.len() != 1 {
             return Err(format!(
@@ -178,7 +178,7 @@ pub fn agree(world: &World) -> Result<(), String> {
 }
 
 /// Checks that, without injected clock skew, measured clock offsets stay within the drift regardless of message delays.
-pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
+pub(crate) fn clocks_are_judged_right(world: &World) -> Result<(), String> {
     // Each of the two clocks drifts by up to 0.1%.
     let drifted = 2 * world.net.now_ms().div_ceil(1_000);
     for (node, _) in (0..world.len())
@@ -209,7 +209,7 @@ pub fn sound(world: &World) -> Result<(), String> {
 }
 
 /// Stops every node and checks that its disk reopens to the same state. Nothing runs afterwards.
-pub fn survives_a_restart(world: &World) -> Result<(), String> {
+pub(crate) fn survives_a_restart(world: &World) -> Result<(), String> {
     let regions = regions(world)?;
     for at in world.members() {
         let Some((node, _)) = world.node(at) else {
@@ -241,7 +241,7 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
 /// Returns whether any stored data has expired or expires within `time`, by its owner's clock.
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let ends = |region: Region, owner: &Node| {
-        let until = owner.coordinator.env.now_ms() + time.as_millis() as u64;
+        let until = owner.coordinator.env().now_ms() + time.as_millis() as u64;
         (1..=until).contains(&owner.replica().tally(region).next_deadline)
     };
     Ok(regions(world)?
@@ -250,7 +250,7 @@ pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
 }
 
 /// Checks that `SCAN` and `DBSIZE` on every node match the number of stored keys.
-pub async fn listed(world: &World) -> Result<(), String> {
+pub(crate) async fn listed(world: &World) -> Result<(), String> {
     for db in (0..world.config.options.databases).map(|db| Db(db as u8)) {
         let there: u64 = regions(world)?
             .iter()
@@ -337,7 +337,7 @@ async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, Strin
 }
 
 /// Returns the versions of a key at its first owner.
-pub fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, String> {
+pub(crate) fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, String> {
     let partition = world.config.partitions.of_key(key);
     let region = Region { db, partition };
     let found = regions(world)?

@@ -31,7 +31,7 @@ use crate::resp::{Arguments, Reply};
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub struct SimClient {
+pub(crate) struct SimClient {
     pub(super) world: Arc<World>,
     pub(super) history: Arc<Mutex<History>>,
     pub(super) rng: Rng,
@@ -90,7 +90,11 @@ impl ClientResult {
 }
 
 impl SimClient {
-    pub fn new(world: &Arc<World>, history: &Arc<Mutex<History>>, number: usize) -> SimClient {
+    pub(crate) fn new(
+        world: &Arc<World>,
+        history: &Arc<Mutex<History>>,
+        number: usize,
+    ) -> SimClient {
         SimClient {
             rng: world.fork(),
             world: world.clone(),
@@ -106,7 +110,7 @@ impl SimClient {
     }
 
     /// Sends commands until `end`.
-    pub async fn run_until(mut self, end: Instant) {
+    pub(crate) async fn run_until(mut self, end: Instant) {
         while Instant::now() < end {
             self.step().await;
             let think = self

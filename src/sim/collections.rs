@@ -209,7 +209,7 @@ fn values_of(entry: &Element) -> Vec<Bytes> {
 
 /// Checks a set: its members were all added, acknowledged members that were not removed are there,
 /// and members whose later removal was acknowledged are gone.
-pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
+pub(crate) fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
     let mut joined = BTreeSet::new();
     let takes = |op: &&Op| matches!(op.deed, Deed::Leave(_) | Deed::Delete);
     let all_removals: Vec<&Op> = ops.iter().filter(takes).collect();
@@ -277,7 +277,7 @@ pub(super) fn elements_of(
         .next()
         .ok_or("no node is up")?
         .coordinator
-        .view
+        .view()
         .load_full();
     let owners = view.ring.owners(region.partition);
     let owner = nodes()

@@ -83,13 +83,13 @@ pub struct Faults {
     /// The number of concurrent crash injectors.
     pub crashes: usize,
     /// Longest time that a crashed node stays down.
-    pub down: Duration,
+    pub(crate) down: Duration,
     /// A crash may be a power cut.
-    pub power_cuts: bool,
+    pub(crate) power_cuts: bool,
     /// A node may come back with an empty disk.
     pub wipes: bool,
     /// A node may restart from an older disk image, with either the old or the current `MARK` file.
-    pub rollbacks: bool,
+    pub(crate) rollbacks: bool,
     /// Now and then all nodes crash at once.
     pub blackouts: bool,
     /// Crashed nodes may restart at other nodes' addresses.
@@ -107,9 +107,9 @@ pub struct Faults {
     /// The maximum wall clock offset or jump.
     pub skew_ms: u64,
     /// Disks become slow now and then.
-    pub slow_disks: bool,
+    pub(crate) slow_disks: bool,
     /// Disks occasionally fill up or fail writes for a while.
-    pub sick_disks: bool,
+    pub(crate) sick_disks: bool,
     /// The probability that a memory reservation fails; 0 disables `maxmemory`.
     pub shortage: f64,
 }
@@ -321,7 +321,7 @@ impl SimConfig {
     }
 
     /// Returns whether clients write some large values.
-    pub fn has_large_values(&self) -> bool {
+    pub(crate) fn has_large_values(&self) -> bool {
         self.text_sizes != TextSizes::default()
     }
 
@@ -336,7 +336,7 @@ impl SimConfig {
     }
 
     /// Selects strict majority quorums, and restricts faults to the network, clocks, pauses and slow disks.
-    pub fn only_links(mut self) -> SimConfig {
+    pub(crate) fn only_links(mut self) -> SimConfig {
         let majority = (self.owners() / 2 + 1) as u8;
         (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
         self.options.strict = StrictDatabases::These(vec![1]);
@@ -363,7 +363,7 @@ impl SimConfig {
     }
 
     /// Returns the replication factor of each database.
-    pub fn all_replicas(&self) -> Replicas {
+    pub(crate) fn all_replicas(&self) -> Replicas {
         let mut replicas = Replicas::from(self.replicas);
         self.second
             .iter()
@@ -384,7 +384,7 @@ impl SimConfig {
     }
 
     /// Returns N, R and W of a database, capped by the number of nodes.
-    pub fn quorums_of(&self, db: Db) -> (usize, usize, usize) {
+    pub(crate) fn quorums_of(&self, db: Db) -> (usize, usize, usize) {
         match self.second.filter(|_| db == Db(1)) {
             Some(Second {
                 replicas,
@@ -403,12 +403,12 @@ impl SimConfig {
     }
 
     /// Returns the default W of the first database. No command requests less.
-    pub fn write_quorum(&self) -> usize {
+    pub(crate) fn write_quorum(&self) -> usize {
         usize::from(self.options.write_quorum).clamp(1, self.owners())
     }
 
     /// Returns how many replicas may lose data at the same time without losing an acknowledged write.
-    pub fn may_forget(&self) -> usize {
+    pub(crate) fn may_forget(&self) -> usize {
         [Db(0), Db(1)]
             .map(|db| self.quorums_of(db).2)
             .into_iter()
@@ -418,12 +418,12 @@ impl SimConfig {
     }
 
     /// Returns whether read and write quorums overlap (R + W > N).
-    pub fn quorums_meet(&self) -> bool {
+    pub(crate) fn quorums_meet(&self) -> bool {
         usize::from(self.options.read_quorum) + self.write_quorum() > self.owners()
     }
 
     /// Returns whether any two write quorums overlap (W > N/2).
-    pub fn writes_meet(&self) -> bool {
+    pub(crate) fn writes_meet(&self) -> bool {
         2 * self.write_quorum() > self.owners()
     }
 
@@ -442,19 +442,19 @@ impl SimConfig {
     }
 
     /// Returns whether a client uses strict quorums, in which only owners count.
-    pub fn is_strict(&self, client: usize) -> bool {
+    pub(crate) fn is_strict(&self, client: usize) -> bool {
         client < self.strict_clients
     }
 
     /// Returns whether a client's reads must see all acknowledged writes. Under faults this needs strict quorums and R + W > N;
     /// sloppy quorums need not overlap.
-    pub fn reads_meet(&self, client: usize) -> bool {
+    pub(crate) fn reads_meet(&self, client: usize) -> bool {
         self.is_calm() || (self.is_strict(client) && self.quorums_meet())
     }
 
     /// Returns whether a client's writes are serialized, whichever nodes receive them. Under faults this needs strict quorums and
     /// W > N/2 (see rule 7 (terms)).
-    pub fn writes_follow(&self, client: usize) -> bool {
+    pub(crate) fn writes_follow(&self, client: usize) -> bool {
         self.is_calm() || (self.is_strict(client) && self.writes_meet())
     }
 
@@ -464,12 +464,12 @@ impl SimConfig {
     }
 
     /// Returns whether the writes of all clients are serialized.
-    pub fn all_follow(&self) -> bool {
+    pub(crate) fn all_follow(&self) -> bool {
         self.all_strict() && self.writes_follow(0)
     }
 
     /// Returns whether this configuration can expose most bugs: it has at least three owners, overlapping quorums and faults.
-    pub fn shows_much(&self) -> bool {
+    pub(crate) fn shows_much(&self) -> bool {
         self.owners() > 2 && self.quorums_meet() && self.writes_meet() && !self.is_calm()
     }
 

@@ -37,7 +37,7 @@ struct Wear {
 }
 
 /// A simulated disk, which survives restarts of its node.
-pub struct SimDisk {
+pub(crate) struct SimDisk {
     rows: MemoryStore,
     oracle: Arc<Mutex<Oracle>>,
     rng: Mutex<Rng>,
@@ -53,7 +53,7 @@ pub struct SimDisk {
 }
 
 impl SimDisk {
-    pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<SimDisk> {
+    pub(crate) fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<SimDisk> {
         Arc::new(SimDisk {
             rows: MemoryStore::new(),
             oracle,
@@ -68,13 +68,13 @@ impl SimDisk {
     }
 
     /// Simulates a power failure: only a random prefix of the unsynced writes survives.
-    pub fn cut_power(&self) {
+    pub(crate) fn cut_power(&self) {
         self.rows
             .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
     }
 
     /// Saves a snapshot for rollbacks. `promises_synced` is whether the `MARK` file states that a power cut loses nothing.
-    pub fn remember(&self, promises_synced: bool) {
+    pub(crate) fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
         if past.len() > REMEMBERED {
@@ -85,7 +85,7 @@ impl SimDisk {
     /// Restores a random snapshot, including its `MARK` file if `with_mark`. Returns false if there is no snapshot. If the
     /// resulting `MARK` states that all rows are synced (`promises_synced` for the current one), the fingerprint changes, as for
     /// files copied to another directory. A bit-for-bit or in-place restore would be undetectable.
-    pub fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
+    pub(crate) fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {
             return false;
@@ -110,24 +110,24 @@ impl SimDisk {
     }
 
     /// Returns whether the rows were rolled back without the `MARK` file since the last call.
-    pub fn take_notice_of_rollback(&self) -> bool {
+    pub(crate) fn take_notice_of_rollback(&self) -> bool {
         self.torn.swap(false, Ordering::Relaxed)
     }
 
     /// Replaces the disk with an empty one.
-    pub fn wipe(&self) {
+    pub(crate) fn wipe(&self) {
         self.past.lock().clear();
         self.rows.wipe();
         self.rows.reboot();
     }
 
     /// Whether writes fail.
-    pub fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Relaxed)
     }
 
     /// Sets whether writes fail.
-    pub fn set_broken(&self, broken: bool) {
+    pub(crate) fn set_broken(&self, broken: bool) {
         self.broken.store(broken, Ordering::Relaxed);
     }
 
@@ -289,7 +289,7 @@ impl Store for SimDisk {
 }
 
 /// Spawns tasks in place of the production threads: one commits queued writes, and one syncs about once a second.
-pub fn drive(env: &Arc<SimEnv>, committer: Committer) {
+pub(crate) fn drive(env: &Arc<SimEnv>, committer: Committer) {
     let (commits, pace) = (committer.clone(), env.clone());
     env.spawn(Box::pin(async move {
         loop {

@@ -61,7 +61,7 @@ pub struct Pace {
     /// How much too fast the clock runs, in parts per million.
     pub drift: i64,
     /// Planted bug: the clock stops while the node is paused.
-    pub stands_still: bool,
+    pub(crate) stands_still: bool,
 }
 
 /// The simulated environment of a node, from one start to the next crash or stop.
@@ -164,7 +164,7 @@ impl SimEnv {
     }
 
     /// How long the next batch takes to reach the disk.
-    pub fn commit_delay(&self) -> Duration {
+    pub(crate) fn commit_delay(&self) -> Duration {
         let mut rng = self.rng.lock();
         let longest = if self.slow_disk.load(Ordering::Relaxed) {
             400

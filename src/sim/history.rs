@@ -141,7 +141,7 @@ impl History {
     }
 
     /// Counts an error, ignoring the digits in its text.
-    pub fn note_refusal(&mut self, why: &[u8]) {
+    pub(crate) fn note_refusal(&mut self, why: &[u8]) {
         let mut words = String::from_utf8_lossy(why).into_owned();
         words.retain(|letter| !letter.is_ascii_digit());
         *self
@@ -151,7 +151,7 @@ impl History {
     }
 
     /// Returns the number of failed commands by error text.
-    pub fn refusals(&self) -> &BTreeMap<String, u64> {
+    pub(crate) fn refusals(&self) -> &BTreeMap<String, u64> {
         &self.refusals
     }
 
@@ -193,7 +193,7 @@ pub fn check_contexts(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> 
 }
 
 /// Checks reads under overlapping quorums: a read must see earlier acknowledged values, and no replaced ones.
-pub fn check_reads(ops: &[Op]) -> Result<(), String> {
+pub(crate) fn check_reads(ops: &[Op]) -> Result<(), String> {
     for (read, seen) in ops
         .iter()
         .filter(|op| op.is_acknowledged())
@@ -233,7 +233,7 @@ pub fn check_reads(ops: &[Op]) -> Result<(), String> {
 
 /// Checks a plain register: an acknowledged value must remain unless a command that may have seen it replaced or deleted it.
 /// `meet` is whether read and write quorums overlap.
-pub fn check_plain(
+pub(crate) fn check_plain(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
     oracle: &Oracle,
@@ -322,7 +322,7 @@ fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Resu
 }
 
 /// Checks the results of INCR: no number is given twice, and a later call gets a higher one.
-pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
+pub(crate) fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
     let number = |op: &Op| match op.deed {
         Deed::Number(number) => Some((number, op.began, op.ended)),
         _ => None,
@@ -352,7 +352,7 @@ pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
 }
 
 /// Checks serialized appends: a plain read must contain every acknowledged token.
-pub fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
+pub(crate) fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
     let words: BTreeSet<&[u8]> = shown.split_inclusive(|byte| *byte == b';').collect();
     for op in ops.iter().filter(|op| op.is_acknowledged()) {
         if let Deed::Append(word) = &op.deed

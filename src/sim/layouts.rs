@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Stops the nodes that were removed from the cluster. Like a real process, each first finishes its pending commands.
-    pub async fn bury(&self) {
+    async fn bury(&self) {
         for at in 0..self.len() {
             let dismissed = || {
                 let node = self.node(at).map(|(node, _)| node);
@@ -111,7 +111,7 @@ impl World {
     }
 
     /// Whether any node knows that a machine's node was removed.
-    pub fn is_removed(&self, at: usize) -> bool {
+    pub(crate) fn is_removed(&self, at: usize) -> bool {
         let knows = |node: &Node| {
             node.membership()
                 .members
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Checks that a join without an explicit weight would give every drained member a nonzero weight.
-    pub fn drained_nodes_can_join(&self) -> Result<(), String> {
+    pub(crate) fn drained_nodes_can_join(&self) -> Result<(), String> {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
             let is_drained = |members: &Membership| {
                 members

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::peer::Leased;
 
 /// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged.
-pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
+pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
     let lacks = |at: &usize| {
         world.node(*at).is_some_and(|(node, _)| {
             node.coordinator.leases().hold(region) && !node.replica().clock(region).contains(dot)
@@ -32,7 +32,7 @@ pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), Strin
 /// Implements [`Plant::LeaseKeptOverLayouts`](super::Plant): after the first layout change, the node keeps leases that no owner
 /// honours.
 pub(super) async fn keep_over_layouts(node: Arc<Node>) {
-    let (leases, view) = (node.coordinator.leases(), &node.coordinator.view);
+    let (leases, view) = (node.coordinator.leases(), node.coordinator.view());
     let ms = node.options().peer_timeout.as_millis() as u64 / 4;
     let pause = Duration::from_millis(ms / 2);
     while !view.load().epoch.is_changing() {

@@ -56,7 +56,7 @@ fn popped(reply: &Reply) -> Deed {
 }
 
 /// Checks a list's final elements, `there`, against its history. `follow` is whether writes are serialized.
-pub fn check_list(ops: &[Op], there: &[Bytes], follow: bool) -> Result<(), String> {
+pub(crate) fn check_list(ops: &[Op], there: &[Bytes], follow: bool) -> Result<(), String> {
     let pushed: BTreeMap<&Bytes, &Op> = ops
         .iter()
         .filter(|op| op.happened())

@@ -19,7 +19,7 @@ use crate::storage::Space;
 
 /// For each node: its state just before each data loss that is not yet repaired.
 #[derive(Debug, Default)]
-pub struct Losses(BTreeMap<usize, Vec<Knowledge>>);
+pub(crate) struct Losses(BTreeMap<usize, Vec<Knowledge>>);
 
 /// The versions that a replica knows, by region.
 type Knowledge = BTreeMap<Region, Known>;
@@ -56,7 +56,7 @@ impl World {
     fn least_owners(&self) -> usize {
         let nodes = (0..self.len()).filter_map(|at| self.node(at));
         let least = nodes.filter_map(|(node, _)| {
-            let ring = node.coordinator.view.load().ring.clone();
+            let ring = node.coordinator.view().load().ring.clone();
             let regions = ring.partitions().iter().flat_map(|at| {
                 [0, 1].map(|db| Region {
                     db: Db(db),

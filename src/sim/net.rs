@@ -190,7 +190,7 @@ impl Net {
     }
 
     /// Attaches a new incarnation of a node to the network.
-    pub fn up(&self, (id, incarnation): NodeIncarnation, node: Arc<Node>, env: Arc<SimEnv>) {
+    pub(crate) fn up(&self, (id, incarnation): NodeIncarnation, node: Arc<Node>, env: Arc<SimEnv>) {
         let address = node.member().map(|member| member.peer_addr());
         let mut state = self.state.lock();
         let host = state.hosts.entry(id).or_default();
@@ -215,7 +215,7 @@ impl Net {
     }
 
     /// Detaches a stopped node. Pending calls to it fail, and its own calls are dropped.
-    pub fn down(&self, id: NodeId) {
+    pub(crate) fn down(&self, id: NodeId) {
         self.addresses.lock().close_links_to(id);
         let mut state = self.state.lock();
         if let Some(host) = state.hosts.get_mut(&id) {
@@ -239,7 +239,7 @@ impl Net {
     }
 
     /// Cuts the directed link between two nodes. `number` identifies the cut.
-    pub fn add_cut(&self, number: u64, from: NodeId, to: NodeId, cut: Cut) {
+    pub(crate) fn add_cut(&self, number: u64, from: NodeId, to: NodeId, cut: Cut) {
         self.state
             .lock()
             .links
@@ -250,7 +250,7 @@ impl Net {
     }
 
     /// Removes cut `number` from a link. Stalled messages are delivered once no cut remains.
-    pub fn heal_cut(&self, number: u64, from: NodeId, to: NodeId) {
+    pub(crate) fn heal_cut(&self, number: u64, from: NodeId, to: NodeId) {
         let mut state = self.state.lock();
         let link = state.links.entry((from, to)).or_default();
         link.cuts.remove(&number);

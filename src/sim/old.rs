@@ -25,7 +25,7 @@ const TRIES: u32 = 100;
 const AT_ONCE: u64 = 500;
 
 /// Picks random initial sizes for the preloaded collections.
-pub fn draw(rng: &mut Rng) -> Vec<u64> {
+pub(crate) fn draw(rng: &mut Rng) -> Vec<u64> {
     let sizes: &[u64] = match rng.below(200) {
         0 if rng.clone().chance(0.25) => return vec![100_000, 1, 300],
         0 => &[20_000, 1_000, 3],
@@ -47,7 +47,7 @@ fn key(number: usize) -> SimKey {
 }
 
 /// Fills the collections, before any fault.
-pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
+pub(crate) async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
     let mut client = SimClient::new(world, history, 0);
     for (number, size) in world.config.old.iter().enumerate() {
         let key = key(number);
@@ -82,7 +82,7 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
 }
 
 /// Checks that a string still exists if its TTL was successfully extended or removed.
-pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
+pub(crate) fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
     let lost = |op: &&Op| match &op.deed {
         Deed::Set(value) => op.is_acknowledged() && !last.contains(value),
         _ => false,

@@ -70,7 +70,7 @@ impl Oracle {
     }
 
     /// Returns the trace hash and the number of events.
-    pub fn traced(&self) -> (u64, u64) {
+    pub(crate) fn traced(&self) -> (u64, u64) {
         (self.trace, self.events)
     }
 
@@ -83,7 +83,13 @@ impl Oracle {
     }
 
     /// Records a delta sent by the node whose actor id is `actor`.
-    pub fn sees_delta(&mut self, at_ms: u64, actor: ActorId, delta: &Delta, is_repair: bool) {
+    pub(crate) fn sees_delta(
+        &mut self,
+        at_ms: u64,
+        actor: ActorId,
+        delta: &Delta,
+        is_repair: bool,
+    ) {
         for (row, change) in &delta.rows {
             for version in &change.new {
                 let Some(version) = &self.patched(delta.region, version) else {
@@ -144,12 +150,12 @@ impl Oracle {
     }
 
     /// Records that the write of `value` returned an unknown outcome to its client.
-    pub fn sees_given_up(&mut self, at_ms: u64, value: &[u8]) {
+    pub(crate) fn sees_given_up(&mut self, at_ms: u64, value: &[u8]) {
         self.given_up.push((Bytes::copy_from_slice(value), at_ms));
     }
 
     /// Checks that no value was first written more than `grace_ms` after its client received an unknown outcome.
-    pub fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
+    pub(crate) fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
         for (value, answered_ms) in &self.given_up {
             let first = self
                 .places_of(value)
@@ -168,7 +174,7 @@ impl Oracle {
     }
 
     /// Records a batch written to a disk. Paged values are included only if `store`, which holds the batch, is given.
-    pub fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
+    pub(crate) fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
             if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
@@ -197,7 +203,7 @@ impl Oracle {
     }
 
     /// Returns all versions that the write of `value` replaced; `None` if the full list is unknown.
-    pub fn all_replaced_by(&self, value: &Bytes) -> Option<Vec<Dot>> {
+    pub(crate) fn all_replaced_by(&self, value: &Bytes) -> Option<Vec<Dot>> {
         let fan_outs = self
             .places_of(value)
             .iter()
@@ -212,7 +218,7 @@ impl Oracle {
     }
 
     /// Returns the versions that the write of `value` is known to have replaced. There may be more.
-    pub fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
+    pub(crate) fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
         let fan_outs = self
             .places_of(value)
             .iter()
@@ -221,7 +227,7 @@ impl Oracle {
     }
 
     /// Returns the regions and dots under which `value` was seen.
-    pub fn places_of(&self, value: &Bytes) -> &[(Region, Dot)] {
+    pub(crate) fn places_of(&self, value: &Bytes) -> &[(Region, Dot)] {
         self.values.get(value).map_or(&[], Vec::as_slice)
     }
 

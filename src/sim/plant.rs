@@ -322,7 +322,7 @@ impl Plant {
                 Some(Response::Done)
             }
             (Plant::NewOwnersUntold, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
-                let view = node.coordinator.view.load();
+                let view = node.coordinator.view().load();
                 let at = delta.region;
                 (view.holds(at) && !view.owns_region(at)).then_some(Response::Done)
             }
@@ -344,7 +344,7 @@ impl Plant {
     }
 
     /// Returns the sender to which `node` attributes a request from `from`.
-    pub fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
+    pub(crate) fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
         let is_reached =
             self != Plant::RemovedHeard || members.present().any(|member| member.id == from);
@@ -425,7 +425,7 @@ impl Plant {
                 snapshot.branches = asker.replica().anti_entropy().branches(*region);
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
-                let view = asker.coordinator.view.load();
+                let view = asker.coordinator.view().load();
                 regions.retain(|(at, ..)| {
                     view.ring.owner_count(*at) == view.ring.owners(at.partition).len()
                 });
@@ -434,7 +434,7 @@ impl Plant {
                 Plant::ProxyUnanswered,
                 Request::Sync(SyncRequest::Row { region, .. }),
                 Response::Row(answer),
-            ) if asker.coordinator.view.load().is_proxy(*region) => {
+            ) if asker.coordinator.view().load().is_proxy(*region) => {
                 *answer = RowAnswer::default();
             }
             (Plant::RepairByTime, _, Response::Row(answer)) => keep_latest(answer),
@@ -454,7 +454,7 @@ impl Plant {
                 }
             }
             (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
-                *now_ms -= asker.coordinator.env.now_ms().saturating_sub(*now_ms);
+                *now_ms -= asker.coordinator.env().now_ms().saturating_sub(*now_ms);
             }
             (Plant::OwnEyesOnly | Plant::TwoCoordinators, _, Response::Pong { outlook, .. }) => {
                 miss_everybody(outlook)
@@ -468,7 +468,7 @@ impl Plant {
     }
 
     /// Returns the result that a caller receives for an unanswered request.
-    pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
+    pub(crate) fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
             (
                 Plant::SilenceIsConsent,
@@ -483,7 +483,7 @@ impl Plant {
     }
 
     /// Returns whether the bug makes the caller stop waiting for the response early.
-    pub fn is_impatient(self, request: &Request) -> bool {
+    pub(crate) fn is_impatient(self, request: &Request) -> bool {
         self == Plant::SilenceIsConsent
             && matches!(
                 request,
@@ -590,7 +590,7 @@ impl Plant {
     }
 
     /// Returns whether the bug needs large values to take effect.
-    pub fn is_about_large_values(self) -> bool {
+    pub(crate) fn is_about_large_values(self) -> bool {
         matches!(
             self,
             Plant::PatchOverNothing | Plant::SectorsUnwritten | Plant::PartsMisplaced
@@ -617,7 +617,7 @@ impl Plant {
     }
 
     /// Returns whether the bug treats the response to `one` as a response to `other` too.
-    pub fn confuses(self, one: &Request, other: &Request) -> bool {
+    pub(crate) fn confuses(self, one: &Request, other: &Request) -> bool {
         match (self, one, other) {
             (
                 Plant::CountedTwice,
@@ -629,7 +629,7 @@ impl Plant {
     }
 
     /// Applies the planted bug to a batch before it is written. `chance` is a random number.
-    pub fn on_batch(self, batch: &mut Batch, chance: u64) {
+    pub(crate) fn on_batch(self, batch: &mut Batch, chance: u64) {
         let hints = batch
             .iter()
             .any(|change| change.space == Space::Hints && change.value.is_some());
@@ -662,7 +662,7 @@ impl Plant {
 }
 
 /// Implements [`Plant::ReapedUnasked`]: deletes expired keys without consulting other replicas.
-pub async fn reap_unasked(node: Arc<Node>) {
+pub(crate) async fn reap_unasked(node: Arc<Node>) {
     let coordinator = &node.coordinator;
     let replica = node.replica();
     loop {
@@ -673,10 +673,10 @@ pub async fn reap_unasked(node: Arc<Node>) {
             ..
         } = *node.options();
         let now = coordinator
-            .env
+            .env()
             .now_ms()
             .saturating_sub((max_skew + peer_timeout).as_millis() as u64);
-        let view = coordinator.view.load_full();
+        let view = coordinator.view().load_full();
         for region in replica
             .regions()
             .filter(|region| view.coordinator(region.partition) == Some(node.me))
@@ -700,7 +700,7 @@ fn miss_everybody(outlook: &mut Outlook) {
 
 /// Sets the `MARK` file's clean-shutdown flag, so that the node trusts its stored clocks. The flag follows the format, actor,
 /// ceiling and floor fields.
-pub fn forget_counting(mark: &[u8]) -> Bytes {
+pub(crate) fn forget_counting(mark: &[u8]) -> Bytes {
     const CLEAN: usize = 1 + 8 + 8 + 8;
     let mut mark = mark.to_vec();
     mark.iter_mut()
@@ -712,7 +712,7 @@ pub fn forget_counting(mark: &[u8]) -> Bytes {
 
 /// Fakes the last row that a clean shutdown writes. Its value is the `MARK` file's counter ceiling, which follows the format and
 /// actor fields.
-pub fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
+pub(crate) fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
     ((space, key) == (Space::Node, LAST_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::history::{Deed, Op, Outcome};
 
 /// Checks a single-writer register. `follow` is whether writes are serialized, and `meet` whether read and write quorums overlap.
-pub fn check_own(
+pub(crate) fn check_own(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
     follow: bool,
@@ -68,7 +68,7 @@ fn is_hidden(ops: &[Op], op: &Op) -> bool {
 /// Checks a multi-writer register with unconditional writes. An acknowledged write or deletion must replace all writes that
 /// completed before it started: in the final state if `follow`, and for later reads if `meet`. Those reads must also see earlier
 /// acknowledged writes.
-pub fn check_order(
+pub(crate) fn check_order(
     ops: &[Op],
     last: &BTreeSet<Bytes>,
     follow: bool,
@@ -145,7 +145,7 @@ fn check_own_read(
 }
 
 /// Checks a lock: no two clients certainly held it at once, and the holder's token is stored.
-pub fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
+pub(crate) fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
     let mut held: Vec<(u64, u64, &Bytes)> = Vec::new();
     for taken in ops.iter().filter(|op| op.outcome == Outcome::Done) {
         let Deed::Set(token) = &taken.deed else {
@@ -173,7 +173,11 @@ pub fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(),
 }
 
 /// Checks two keys between which one client moves a value. If all outcomes are known, they must end as on a single Redis server.
-pub fn check_moved(one: &[Op], other: &[Op], last: [&BTreeSet<Bytes>; 2]) -> Result<(), String> {
+pub(crate) fn check_moved(
+    one: &[Op],
+    other: &[Op],
+    last: [&BTreeSet<Bytes>; 2],
+) -> Result<(), String> {
     let mut ops: Vec<(&Op, usize)> = one
         .iter()
         .map(|op| (op, 0))

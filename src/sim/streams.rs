@@ -110,7 +110,7 @@ fn entries_of(reply: &Reply) -> Vec<Entry> {
 }
 
 /// Reads all undelivered and unacknowledged entries of every stream after the faults have ended.
-pub async fn drain(world: &World, history: &Mutex<History>) {
+pub(crate) async fn drain(world: &World, history: &Mutex<History>) {
     let keys: Vec<SimKey> = history
         .lock()
         .keys()
@@ -168,7 +168,7 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
 }
 
 /// Checks a stream's final entries, `there`, against its history. `exact` forbids redelivery after `XACK`.
-pub fn check_stream(
+pub(crate) fn check_stream(
     ops: &[Op],
     there: &[Bytes],
     in_order: bool,

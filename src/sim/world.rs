@@ -160,7 +160,7 @@ impl World {
         let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else {
             return Vec::new();
         };
-        let view = node.coordinator.view.load_full();
+        let view = node.coordinator.view().load_full();
         view.ring
             .owners_of(region)
             .iter()
@@ -168,7 +168,7 @@ impl World {
             .collect()
     }
 
-    pub fn plant(&self) -> Option<Plant> {
+    pub(crate) fn plant(&self) -> Option<Plant> {
         self.plant
     }
 
@@ -275,7 +275,7 @@ impl World {
             page: self.config.page,
             ..Rules::default()
         };
-        node.coordinator.throttle.set_rules(rules);
+        node.coordinator.throttle().set_rules(rules);
         if self.config.unbatched {
             node.coordinator.disable_batches();
             node.coordinator.leases().set_on(false);
@@ -283,7 +283,7 @@ impl World {
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
             node.coordinator
-                .env
+                .env()
                 .spawn(Box::pin(super::plant::reap_unasked(node.clone())));
         }
         if self.plant == Some(Plant::LeaseKeptOverLayouts) {
@@ -415,7 +415,7 @@ impl World {
     }
 
     /// Returns the nodes that have the write `dot`, plus stopped or departed nodes, which may have it.
-    pub fn may_have(&self, region: Region, dot: Dot) -> BTreeSet<usize> {
+    pub(crate) fn may_have(&self, region: Region, dot: Dot) -> BTreeSet<usize> {
         let may = |at: &usize| {
             self.part(*at) != MachineRole::Spare
                 && self
@@ -477,7 +477,7 @@ impl World {
     }
 
     /// Gives a node's wall clock a random offset of up to `most_ms`.
-    pub fn disturb_clock(&self, at: usize, most_ms: u64) {
+    pub(crate) fn disturb_clock(&self, at: usize, most_ms: u64) {
         self.machines[at]
             .clock
             .set(skew(&mut self.rng.lock(), most_ms));
@@ -527,7 +527,7 @@ impl World {
             if knows_all_ready(&node) {
                 return String::new();
             }
-            let view = node.coordinator.view.load_full();
+            let view = node.coordinator.view().load_full();
             let away = view
                 .nodes
                 .values()
@@ -553,7 +553,7 @@ impl World {
     }
 
     /// Opens a stopped node's replica as a restart would.
-    pub fn open_again(&self, at: usize) -> Result<Arc<Replica>, String> {
+    pub(crate) fn open_again(&self, at: usize) -> Result<Arc<Replica>, String> {
         self.open(&self.machines[at], true)
     }
 
@@ -696,7 +696,7 @@ fn stop_in_order(replica: &Replica) {
 
 fn knows_all_ready(node: &Node) -> bool {
     node.coordinator
-        .view
+        .view()
         .load()
         .nodes
         .values()

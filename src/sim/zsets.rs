@@ -80,7 +80,7 @@ fn taken(reply: &Reply) -> Deed {
 }
 
 /// Checks a member's final score. `key` has the form `<sorted set>.<member>`.
-pub fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
+pub(crate) fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let (zset, member) = key.split_at(key.len().saturating_sub(2));
     let there = elements(world, zset, Kind::Zset)?;
     let found = there
@@ -94,7 +94,7 @@ pub fn check_score(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String
 }
 
 /// Checks the final state of a priority queue against its history.
-pub fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
+pub(crate) fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     let there = elements(world, key, Kind::Zset)?;
     check_set(ops, &there.iter().map(member_of).collect())?;
     check_order(world, key, &there)?;

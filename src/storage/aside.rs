@@ -24,7 +24,7 @@ const NODE_NEW: &str = "NODE.new";
 const ORDER: &str = "damaged.new";
 const WHY: &str = "WHY";
 /// The directory that holds damaged stores after they are replaced.
-pub const ASIDE: &str = "damaged";
+pub(crate) const ASIDE: &str = "damaged";
 const PREFIX: &str = "store-";
 
 /// Replaces the `NODE` file, a spare copy of the node's metadata rows.
@@ -55,7 +55,7 @@ pub fn order(dir: &Path, why: &str) -> io::Result<()> {
 }
 
 /// Returns whether the store will be moved to `damaged/` when it is next opened.
-pub fn is_ordered(dir: &Path) -> bool {
+pub(crate) fn is_ordered(dir: &Path) -> bool {
     dir.join(ORDER).join(WHY).is_file()
 }
 
@@ -91,7 +91,7 @@ pub fn free_room(dir: &Path) -> io::Result<()> {
 }
 
 /// Deletes the stores in `damaged/`.
-pub fn remove(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     for number in stores(dir)? {
         fs::remove_dir_all(path_of(dir, number))?;
     }

@@ -3,7 +3,7 @@
 //! All operations block on disk or network I/O.
 
 mod bucket;
-pub mod catalog;
+pub(crate) mod catalog;
 mod directory;
 mod file;
 mod s3;
@@ -11,9 +11,9 @@ mod s3;
 use std::fmt::Display;
 use std::io::{self, Read, Write};
 
-pub use self::bucket::Bucket;
-pub use self::directory::BackupDirectory;
-pub use self::file::{
+pub(crate) use self::bucket::Bucket;
+pub(crate) use self::directory::BackupDirectory;
+pub(crate) use self::file::{
     BackupFormat, BackupReader, BackupWriter, FileSummary, FramePosition, damage,
 };
 

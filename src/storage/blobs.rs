@@ -74,7 +74,7 @@ struct FileWriter {
 
 impl BlobFiles {
     /// Opens the existing blob directory `dir`.
-    pub fn open(dir: PathBuf, damage: Arc<Damage>) -> io::Result<BlobFiles> {
+    pub(crate) fn open(dir: PathBuf, damage: Arc<Damage>) -> io::Result<BlobFiles> {
         let mut bytes = 0;
         for entry in fs::read_dir(&dir)? {
             bytes += entry?.metadata()?.len();
@@ -84,7 +84,7 @@ impl BlobFiles {
     }
 
     /// Returns the total size of the blob files.
-    pub fn disk_bytes(&self) -> u64 {
+    pub(crate) fn disk_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 

@@ -14,16 +14,16 @@ const SMALLEST: u64 = 256 << 10;
 
 /// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskCapacity {
+pub(crate) struct DiskCapacity {
     /// Bytes that this process may still write.
-    pub free: u64,
+    pub(crate) free: u64,
     /// Bytes that the disk has.
-    pub size: u64,
+    pub(crate) size: u64,
 }
 
 impl DiskCapacity {
     /// Measures the disk that holds `path`, or will once it is created.
-    pub fn at(path: &Path) -> io::Result<DiskCapacity> {
+    pub(crate) fn at(path: &Path) -> io::Result<DiskCapacity> {
         let there = path
             .ancestors()
             .find(|path| path.exists())
@@ -42,12 +42,12 @@ impl DiskCapacity {
     }
 
     /// Returns whether the disk is so full that reclaiming space takes priority over speed.
-    pub fn is_short(&self) -> bool {
+    pub(crate) fn is_short(&self) -> bool {
         self.free < self.size / 4
     }
 
     /// Returns the target size of a new WAL segment or table.
-    pub fn part(&self) -> u64 {
+    pub(crate) fn part(&self) -> u64 {
         (self.free / 128).clamp(SMALLEST, LARGEST)
     }
 }

@@ -75,13 +75,13 @@ pub struct Ticket(pub u64);
 
 /// Cumulative commit counters, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Totals {
+pub(crate) struct Totals {
     /// Batches written.
-    pub batches: u64,
+    pub(crate) batches: u64,
     /// Changes written, excluding those overwritten within the same batch.
-    pub changes: u64,
+    pub(crate) changes: u64,
     /// Syncs, including those that were part of a write.
-    pub syncs: u64,
+    pub(crate) syncs: u64,
 }
 
 /// The group commit queue in front of a store. Cheap to clone; all clones share one queue.
@@ -183,7 +183,7 @@ impl Committer {
 
     /// Like [`submit`](Self::submit), for a batch large enough to stall other writers. Blocks until the batch is staged and
     /// committed after all earlier submissions. A commit error is returned when the caller waits for the ticket.
-    pub fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
+    pub(crate) fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
         keep_last(&mut batch);
         // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
@@ -211,7 +211,7 @@ impl Committer {
     /// Submits complete clocks, and deletes in the same batch a bounded number of the clock log records before batch `before`.
     /// Returns true with the ticket if more remain; call again after the next commit. `before` must be obtained from
     /// [`current_batch`](Self::current_batch) *before* the clocks are read.
-    pub fn checkpoint(
+    pub(crate) fn checkpoint(
         &self,
         changes: impl IntoIterator<Item = Change>,
         before: u64,
@@ -233,17 +233,17 @@ impl Committer {
 
     /// Returns the number of the next clock log record. Earlier submissions have at most this number, and later ones at least
     /// this number.
-    pub fn current_batch(&self) -> u64 {
+    pub(crate) fn current_batch(&self) -> u64 {
         self.0.queue.lock().next_batch
     }
 
     /// Returns the last ticket written to the store.
-    pub fn committed(&self) -> Ticket {
+    pub(crate) fn committed(&self) -> Ticket {
         Ticket(self.0.committed.reached())
     }
 
     /// Returns the last ticket synced to disk.
-    pub fn synced(&self) -> Ticket {
+    pub(crate) fn synced(&self) -> Ticket {
         Ticket(self.0.synced.reached())
     }
 
@@ -259,7 +259,7 @@ impl Committer {
     }
 
     /// The polling form of [`wait`](Self::wait).
-    pub fn poll_committed(
+    pub(crate) fn poll_committed(
         &self,
         ticket: Ticket,
         wait: &mut CommitWait,
@@ -269,7 +269,7 @@ impl Committer {
     }
 
     /// Waits until `ticket` is synced to disk. Under [`SyncPolicy::No`] this requires a call to [`sync`](Self::sync).
-    pub async fn wait_synced(&self, ticket: Ticket) -> Result<(), StoreError> {
+    pub(crate) async fn wait_synced(&self, ticket: Ticket) -> Result<(), StoreError> {
         self.wait_for(&self.0.synced, ticket).await
     }
 
@@ -344,42 +344,42 @@ impl Committer {
     }
 
     /// Stops all commits as if a write had failed. Used when the caller detects a hung write.
-    pub fn halt(&self, why: &str) {
+    pub(crate) fn halt(&self, why: &str) {
         self.0.fail(StoreError::Failed(why.into()));
     }
 
     /// Returns the next clock log batch number as of the last commit. If [`current_batch`](Self::current_batch) is lower after
     /// reopening, the store has lost committed data.
-    pub fn committed_batch(&self) -> u64 {
+    pub(crate) fn committed_batch(&self) -> u64 {
         self.0.committed_batch.load(Ordering::Acquire)
     }
 
     /// Bytes submitted and not committed yet.
-    pub fn bytes_pending(&self) -> usize {
+    pub(crate) fn bytes_pending(&self) -> usize {
         self.0.pending_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.
-    pub fn over_limit(&self) -> bool {
+    pub(crate) fn over_limit(&self) -> bool {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }
 
     /// Changes the bound of [`over_limit`](Self::over_limit).
-    pub fn set_limit(&self, bytes: usize) {
+    pub(crate) fn set_limit(&self, bytes: usize) {
         self.0.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Like [`set_limit`](Self::set_limit), but never above the default.
-    pub fn set_limit_at_most(&self, bytes: usize) {
+    pub(crate) fn set_limit_at_most(&self, bytes: usize) {
         self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
-    pub fn policy(&self) -> SyncPolicy {
+    pub(crate) fn policy(&self) -> SyncPolicy {
         self.0.policy()
     }
 
     /// Changes the policy from the next batch on.
-    pub fn set_policy(&self, policy: SyncPolicy) {
+    pub(crate) fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
         // Under the new policy, the commit thread may have to commit submissions that it had left to waiters.
         self.0.ring();
@@ -390,7 +390,7 @@ impl Committer {
         self.0.leads.store(true, Ordering::Relaxed);
     }
 
-    pub fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         let [batches, changes, syncs] = self.0.totals.each_ref().map(|n| n.load(Ordering::Relaxed));
         Totals {
             batches,
@@ -463,7 +463,7 @@ impl Committer {
 
 /// The progress of one waiter.
 #[derive(Default)]
-pub struct CommitWait {
+pub(crate) struct CommitWait {
     /// Whether the waiter has yielded, so that other runnable tasks can submit. With 50 connections, four or five then share a
     /// commit.
     let_others_go_first: bool,

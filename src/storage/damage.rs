@@ -14,7 +14,7 @@ use super::StoreError;
 use crate::metrics;
 
 /// The command that shows operators the runbook for corrupt data.
-pub const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
+pub(crate) const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
 
 /// A part of a store that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,21 +70,21 @@ impl Damage {
     }
 
     /// Returns the error message of the first damaged file.
-    pub fn first_file(&self) -> Option<String> {
+    pub(crate) fn first_file(&self) -> Option<String> {
         let parts = self.parts.lock();
         let (part, what) = parts.first_key_value()?;
         matches!(part, DamagedPart::File(_)).then(|| what.clone())
     }
 
     /// Returns whether the damage affects the whole store rather than individual values.
-    pub fn concerns_store(&self) -> bool {
+    pub(crate) fn concerns_store(&self) -> bool {
         let parts = self.parts.lock();
         let first = parts.keys().next();
         first.is_some_and(|part| !matches!(part, DamagedPart::Value(_)))
     }
 
     /// Returns the number of reads that failed on damaged data.
-    pub fn failed_reads(&self) -> u64 {
+    pub(crate) fn failed_reads(&self) -> u64 {
         self.failed_reads.load(Ordering::Relaxed)
     }
 
@@ -93,12 +93,12 @@ impl Damage {
         self.is_refilling.load(Ordering::Relaxed)
     }
 
-    pub fn set_refilling(&self, is_refilling: bool) {
+    pub(crate) fn set_refilling(&self, is_refilling: bool) {
         self.is_refilling.store(is_refilling, Ordering::Relaxed);
     }
 
     /// Whether the write-ahead log ended with a frame that was written in full and is unreadable. It may have been acknowledged.
-    pub fn has_lost_end(&self) -> bool {
+    pub(crate) fn has_lost_end(&self) -> bool {
         self.has_lost_end.load(Ordering::Relaxed)
     }
 

@@ -21,7 +21,7 @@ const STEP_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct BadFile {
     pub path: PathBuf,
-    pub source: io::Error,
+    pub(crate) source: io::Error,
 }
 
 impl Display for BadFile {
@@ -86,7 +86,7 @@ impl FileCheck {
     }
 
     /// Appends the first damaged file in `dir` to an error message that lacks a file name.
-    pub fn explain(dir: &Path, what: impl Display) -> String {
+    pub(crate) fn explain(dir: &Path, what: impl Display) -> String {
         let mut bad = FileCheck::of(dir).filter_map(Result::err);
         let first = bad.find(BadFile::is_damaged);
         first.map_or_else(|| what.to_string(), |bad| format!("{what} ({bad})"))

@@ -55,7 +55,7 @@ const BLOBS: &str = "blobs";
 /// The first format with pages and blobs.
 const PAGES_FORMAT: u32 = 4;
 /// The subdirectory for backups.
-pub const BACKUPS: &str = "backups";
+pub(crate) const BACKUPS: &str = "backups";
 /// Entries that exist without `FORMAT` only after an interrupted creation. Otherwise they mean that the directory is damaged or
 /// belongs to another program.
 const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
@@ -108,7 +108,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    pub fn damaged(dir: &Path, what: impl Into<String>) -> Self {
+    pub(crate) fn damaged(dir: &Path, what: impl Into<String>) -> Self {
         OpenError::Damaged {
             dir: dir.to_owned(),
             what: what.into(),
@@ -137,7 +137,7 @@ impl fmt::Display for Fingerprint {
 }
 
 /// Returns the kernel's boot id, or 0 if it is unavailable.
-pub fn boot_id() -> u128 {
+pub(crate) fn boot_id() -> u128 {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = text.trim().chars().filter(|c| *c != '-').collect();
     u128::from_str_radix(&digits, 16).unwrap_or(0)
@@ -145,7 +145,7 @@ pub fn boot_id() -> u128 {
 
 /// A locked data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
-pub struct DataDir {
+pub(crate) struct DataDir {
     path: PathBuf,
     lock: File,
     fresh: bool,
@@ -171,7 +171,7 @@ impl Drop for DataDir {
 impl DataDir {
     /// Opens the data directory at `path`, or starts to create it. If it [`is_fresh`](Self::is_fresh), call
     /// [`finish`](Self::finish) after creating its contents.
-    pub fn open(path: &Path) -> Result<Self, OpenError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         fs::create_dir_all(path).map_err(OpenError::io(path))?;
         if !aside::is_ordered(path) {
             refuse_strangers(path)?;
@@ -202,27 +202,27 @@ impl DataDir {
     }
 
     /// Whether the directory is being created.
-    pub fn is_fresh(&self) -> bool {
+    pub(crate) fn is_fresh(&self) -> bool {
         self.fresh
     }
 
     /// Returns the registry of corrupt data in this directory.
-    pub fn damage(&self) -> &Arc<Damage> {
+    pub(crate) fn damage(&self) -> &Arc<Damage> {
         &self.damage
     }
 
     /// Returns the directory of the sorted tables.
-    pub fn rows(&self) -> PathBuf {
+    pub(crate) fn rows(&self) -> PathBuf {
         self.path.join(ROWS)
     }
 
     /// Returns the directory of the WAL segments.
-    pub fn wal(&self) -> PathBuf {
+    pub(crate) fn wal(&self) -> PathBuf {
         self.path.join(WAL)
     }
 
     /// Creates an empty WAL directory, replacing any existing one.
-    pub fn make_wal(&self) -> Result<(), OpenError> {
+    pub(crate) fn make_wal(&self) -> Result<(), OpenError> {
         let wal = self.wal();
         remove_dir(&wal)?;
         fs::create_dir(&wal).map_err(OpenError::io(&wal))?;
@@ -230,12 +230,12 @@ impl DataDir {
     }
 
     /// Returns whether the keyspace must already exist, given the directory's format.
-    pub fn has_space(&self, space: Space) -> bool {
+    pub(crate) fn has_space(&self, space: Space) -> bool {
         !self.fresh && (space != Space::Pages || self.version >= PAGES_FORMAT)
     }
 
     /// Creates the blob directory if necessary and returns its path. Copy tools may omit an empty directory.
-    pub fn make_blobs(&self) -> Result<PathBuf, OpenError> {
+    pub(crate) fn make_blobs(&self) -> Result<PathBuf, OpenError> {
         let blobs = self.path.join(BLOBS);
         if !exists(&blobs)? {
             fs::create_dir(&blobs).map_err(OpenError::io(&blobs))?;
@@ -244,12 +244,12 @@ impl DataDir {
         Ok(blobs)
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Completes the creation or upgrade of the directory by installing its `FORMAT` file.
-    pub fn finish(&mut self) -> Result<(), OpenError> {
+    pub(crate) fn finish(&mut self) -> Result<(), OpenError> {
         if !self.fresh && self.version == FORMAT_VERSION {
             return Ok(());
         }
@@ -263,7 +263,7 @@ impl DataDir {
         Ok(())
     }
 
-    pub fn fingerprint(&self) -> Result<Fingerprint, OpenError> {
+    pub(crate) fn fingerprint(&self) -> Result<Fingerprint, OpenError> {
         let meta = self.lock.metadata().map_err(OpenError::io(&self.path))?;
         let mut text = machine_id();
         text.put_u64(meta.dev());
@@ -272,7 +272,7 @@ impl DataDir {
     }
 
     /// Reads the `MARK` file, if it exists. Returns [`StoreError::Damaged`] on a checksum mismatch.
-    pub fn mark(&self) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn mark(&self) -> Result<Option<Bytes>, StoreError> {
         match fs::read(self.path.join(MARK)) {
             Ok(raw) => decode_mark(raw).map(Some).ok_or_else(|| {
                 StoreError::Damaged("the MARK file of the data directory is corrupt".into())
@@ -286,7 +286,7 @@ impl DataDir {
     }
 
     /// Replaces the `MARK` file durably. After an error, the file holds either the old or the new value.
-    pub fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         replace_file(&self.path, MARK_NEW, MARK, &encode_mark(value)).map_err(|e| {
             StoreError::Failed(
@@ -328,7 +328,7 @@ impl DataDir {
 }
 
 /// Makes the next open recreate the directory, as after an interrupted creation. Backups are kept.
-pub fn start_over(path: &Path) -> Result<(), OpenError> {
+pub(crate) fn start_over(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
@@ -341,13 +341,13 @@ pub fn start_over(path: &Path) -> Result<(), OpenError> {
 
 /// Makes the open, empty store at `path` provisional: until [`finish_load`], the next open discards it and earlier releases
 /// refuse it. Returns a directory for temporary files, which is deleted in either case.
-pub fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
+pub(crate) fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
     rename_synced(path, FORMAT, FORMAT_LOADING)?;
     Ok(path.join(LOAD_STATE))
 }
 
 /// Commits the data written since [`begin_load`]. The store must already be synced.
-pub fn finish_load(path: &Path) -> Result<(), OpenError> {
+pub(crate) fn finish_load(path: &Path) -> Result<(), OpenError> {
     remove_dir(&path.join(LOAD_STATE))?;
     rename_synced(path, FORMAT_LOADING, FORMAT)
 }

@@ -15,14 +15,14 @@ const ROWS_OF_TABLE: usize = 4096;
 
 /// A persistent sorted map. A crash preserves a prefix of the changes, at least up to the last [`DiskMap::sync`]. Keys have
 /// between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
-pub struct DiskMap {
+pub(crate) struct DiskMap {
     rows: Keyspace,
     db: Database,
 }
 
 impl DiskMap {
     /// Opens or creates the map in `dir`.
-    pub fn open(dir: &Path) -> io::Result<DiskMap> {
+    pub(crate) fn open(dir: &Path) -> io::Result<DiskMap> {
         let builder = Database::builder(dir)
             .cache_size(MEMORY)
             .worker_threads(1)
@@ -42,16 +42,16 @@ impl DiskMap {
         })
     }
 
-    pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+    pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         Ok(self.rows.get(key).map_err(failed)?.map(Bytes::from))
     }
 
-    pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    pub(crate) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.rows.insert(key, value).map_err(failed)
     }
 
     /// Sets many keys. Written as one sorted table, they avoid the write buffer, where each costs several cache misses.
-    pub fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+    pub(crate) fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
         if rows.len() < ROWS_OF_TABLE {
             return rows
                 .iter()
@@ -68,12 +68,12 @@ impl DiskMap {
             .map_err(failed)
     }
 
-    pub fn remove(&self, key: &[u8]) -> io::Result<()> {
+    pub(crate) fn remove(&self, key: &[u8]) -> io::Result<()> {
         self.rows.remove(key).map_err(failed)
     }
 
     /// Returns the entries in `[from, to)` from a snapshot.
-    pub fn range(
+    pub(crate) fn range(
         &self,
         from: &[u8],
         to: &[u8],
@@ -89,12 +89,12 @@ impl DiskMap {
     }
 
     /// Makes all changes survive a process crash.
-    pub fn flush(&self) -> io::Result<()> {
+    pub(crate) fn flush(&self) -> io::Result<()> {
         self.db.persist(PersistMode::Buffer).map_err(failed)
     }
 
     /// Makes all changes survive a crash of the machine.
-    pub fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         self.db.persist(PersistMode::SyncData).map_err(failed)
     }
 }

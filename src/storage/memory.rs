@@ -95,7 +95,7 @@ impl MemoryStore {
     }
 
     /// Makes all writes and syncs fail, as on a full or broken disk. Reads still succeed.
-    pub fn fail_writes(&self, reason: &str) {
+    pub(crate) fn fail_writes(&self, reason: &str) {
         self.faults.write().writes_fail = Some(reason.into());
     }
 
@@ -105,7 +105,7 @@ impl MemoryStore {
     }
 
     /// Simulates a checksum mismatch: reads of this row fail until it is rewritten.
-    pub fn rot(&self, space: Space, key: &[u8]) {
+    fn rot(&self, space: Space, key: &[u8]) {
         self.faults
             .write()
             .rotten
@@ -113,7 +113,7 @@ impl MemoryStore {
     }
 
     /// Makes reads of the `MARK` file fail until it is rewritten.
-    pub fn rot_mark(&self) {
+    fn rot_mark(&self) {
         self.faults.write().mark_rotten = true;
     }
 
@@ -150,12 +150,12 @@ impl MemoryStore {
     }
 
     /// Changes the fingerprint, as if the disk had moved to another machine.
-    pub fn set_fingerprint(&self, fingerprint: Fingerprint) {
+    pub(crate) fn set_fingerprint(&self, fingerprint: Fingerprint) {
         self.disk.lock().fingerprint = fingerprint.0;
     }
 
     /// Simulates a reboot without data loss.
-    pub fn reboot(&self) {
+    pub(crate) fn reboot(&self) {
         let mut disk = self.disk.lock();
         disk.boots = disk.boots.saturating_add(1);
     }

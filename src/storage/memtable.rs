@@ -64,7 +64,7 @@ type Group = Branch<Leaf>;
 
 impl Row {
     /// Creates a row whose first `key_len` bytes are the key.
-    pub fn new(bytes: Bytes, key_len: u16, removed: bool) -> Row {
+    pub(crate) fn new(bytes: Bytes, key_len: u16, removed: bool) -> Row {
         Row {
             bytes,
             key_len,
@@ -72,20 +72,20 @@ impl Row {
         }
     }
 
-    pub fn key(&self) -> &[u8] {
+    pub(crate) fn key(&self) -> &[u8] {
         self.bytes
             .get(..usize::from(self.key_len))
             .unwrap_or_default()
     }
 
     /// Returns the key without copying it.
-    pub fn key_bytes(&self) -> Bytes {
+    pub(crate) fn key_bytes(&self) -> Bytes {
         self.bytes
             .slice(..usize::from(self.key_len).min(self.bytes.len()))
     }
 
     /// Returns the value without copying it; `None` for a tombstone.
-    pub fn value(&self) -> Option<Bytes> {
+    pub(crate) fn value(&self) -> Option<Bytes> {
         (!self.removed).then(|| {
             self.bytes
                 .slice(usize::from(self.key_len).min(self.bytes.len())..)
@@ -95,7 +95,7 @@ impl Row {
 
 impl Memtable {
     /// Inserts a row or tombstone.
-    pub fn put(&mut self, space: Space, row: Row) {
+    pub(crate) fn put(&mut self, space: Space, row: Row) {
         if let Some(index) = self.spaces.get_mut(space as usize) {
             index.put(row);
         }
@@ -103,7 +103,7 @@ impl Memtable {
 
     /// Inserts rows or tombstones in order. Prefetches their leaves in batches, since parallel memory loads cost little more than
     /// one and each insert would otherwise take three sequential cache misses.
-    pub fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
+    pub(crate) fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
         let mut rows = rows.into_iter();
         loop {
             let some: SmallVec<[(Space, Row); AT_ONCE]> = rows.by_ref().take(AT_ONCE).collect();
@@ -146,25 +146,25 @@ impl Memtable {
     }
 
     /// Looks up a row or tombstone. `None` means that older memtables or the tables must be searched.
-    pub fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
+    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
         self.index(space)?.get(key)
     }
 
     /// Returns a snapshot of the rows in `[from, to)`. An empty `to` means no upper bound.
-    pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
+    pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
         self.index(space)
             .map_or_else(Rows::default, |index| index.range(from, to))
     }
 
     /// Returns a snapshot of one keyspace.
-    pub fn copy_of(&self, space: Space) -> Memtable {
+    pub(crate) fn copy_of(&self, space: Space) -> Memtable {
         let mut copy = Memtable::default();
         copy.spaces[space as usize] = self.spaces[space as usize].clone();
         copy
     }
 
     /// Returns the number of entries in a keyspace.
-    pub fn rows(&self, space: Space) -> usize {
+    pub(crate) fn rows(&self, space: Space) -> usize {
         self.index(space).map_or(0, |index| index.rows)
     }
 

@@ -18,16 +18,16 @@
 //! network thread may do point reads, and buffered writes while the store [`is ready`](Store::is_ready), but no other operations.
 
 pub mod aside;
-pub mod backup;
+pub(crate) mod backup;
 mod blobs;
-pub mod capacity;
-pub mod committer;
+pub(crate) mod capacity;
+pub(crate) mod committer;
 mod damage;
-pub mod disk;
+pub(crate) mod disk;
 mod disk_options;
 mod file_check;
 pub mod format;
-pub mod map;
+pub(crate) mod map;
 pub mod memory;
 mod memtable;
 mod notes;
@@ -46,22 +46,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use blobs::{BlobWriter, Blobs};
-pub use committer::{CommitWait, Committer, SyncPolicy, Ticket};
-pub use damage::{DAMAGE_HELP, Damage, DamagedPart};
+pub(crate) use blobs::{BlobWriter, Blobs};
+pub(crate) use committer::{CommitWait, Ticket};
+pub use committer::{Committer, SyncPolicy};
+pub(crate) use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
-pub use file_check::{BadFile, FileCheck};
-pub use format::{FORMAT_VERSION, Fingerprint, OpenError};
+pub use file_check::FileCheck;
+pub(crate) use format::Fingerprint;
+pub use format::{FORMAT_VERSION, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
-pub use staged::Staged;
+pub(crate) use staged::Staged;
 pub use tree::HashTree;
 
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 
 /// A key reserved in every keyspace for the store's own metadata.
-pub const RESERVED_KEY: [u8; 16] = [0xff; 16];
+pub(crate) const RESERVED_KEY: [u8; 16] = [0xff; 16];
 
 /// An independently sorted keyspace. Names and numbers are part of the on-disk format, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -190,31 +192,31 @@ pub enum StoreError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreUsage {
     /// Bytes on disk, write-ahead log segments included.
-    pub disk_bytes: u64,
+    pub(crate) disk_bytes: u64,
     /// Bytes of the write-ahead log on disk.
-    pub wal_bytes: u64,
+    pub(crate) wal_bytes: u64,
     /// Segments of the write-ahead log.
-    pub wal_segments: u64,
+    pub(crate) wal_segments: u64,
     /// The size of the unflushed rows in memtables, excluding their index.
-    pub memtable_bytes: u64,
+    pub(crate) memtable_bytes: u64,
     /// The number of sealed WAL segments that await flushing.
     pub flushes_pending: u64,
     /// Sorted files on disk.
-    pub tables: u64,
+    pub(crate) tables: u64,
     /// The temporary disk space that the next compaction needs before it deletes its input.
-    pub merge_bytes: u64,
+    pub(crate) merge_bytes: u64,
     /// Compaction is so far behind for lack of disk space that writes will soon block. Callers should refuse new writes.
-    pub is_congested: bool,
+    pub(crate) is_congested: bool,
     /// Compactions running now.
-    pub compactions_running: u64,
+    pub(crate) compactions_running: u64,
     /// Compactions done since opening.
-    pub compactions_done: u64,
+    pub(crate) compactions_done: u64,
     /// Time spent compacting since opening, in microseconds.
-    pub compaction_micros: u64,
+    pub(crate) compaction_micros: u64,
     /// Bytes in the block cache.
     pub cache_bytes: u64,
     /// The capacity of the block cache.
-    pub cache_limit_bytes: u64,
+    pub(crate) cache_limit_bytes: u64,
 }
 
 /// An ordered key-value store.

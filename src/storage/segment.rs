@@ -38,11 +38,11 @@ const REMOVED: u8 = 0x80;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     /// The segment's number, which orders the segments.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The random seed of the segment's frame checksums.
-    pub salt: u64,
+    pub(crate) salt: u64,
     /// The machine's boot id when the segment was created.
-    pub boot: u128,
+    pub(crate) boot: u128,
 }
 
 /// A WAL frame with a valid checksum.
@@ -59,7 +59,7 @@ pub(super) struct Frame {
 }
 
 impl Header {
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.put_slice(&SEGMENT_MAGIC);
         out.put_u32(SEGMENT_VERSION);
@@ -71,7 +71,7 @@ impl Header {
     }
 
     /// Decodes and verifies a segment's header.
-    pub fn read(segment: &Bytes) -> Decoded<Header> {
+    pub(crate) fn read(segment: &Bytes) -> Decoded<Header> {
         let raw = segment.get(..HEADER_BYTES).ok_or(DecodeError::Truncated)?;
         let (body, sum) = raw.split_last_chunk().ok_or(DecodeError::Truncated)?;
         if u64::from_be_bytes(*sum) != xxh3_64(body) {

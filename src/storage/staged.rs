@@ -40,14 +40,14 @@ pub(super) enum Stage {
 /// A synced file of rows, and their memtable.
 #[derive(Debug)]
 pub(super) struct StagedFile {
-    pub number: u64,
-    pub bytes: u64,
-    pub memtable: Memtable,
+    pub(crate) number: u64,
+    pub(crate) bytes: u64,
+    pub(crate) memtable: Memtable,
 }
 
 impl StagedFile {
     /// Writes a validated batch to a new file in `dir`.
-    pub fn write(dir: &Path, batch: Batch) -> io::Result<StagedFile> {
+    pub(crate) fn write(dir: &Path, batch: Batch) -> io::Result<StagedFile> {
         let number = RandomState::new().hash_one(batch.len());
         let mut frame = BytesMut::with_capacity(segment::frame_len(&batch));
         segment::put_frame(&mut frame, number, 0, 0, &batch);
@@ -77,7 +77,7 @@ impl StagedFile {
     }
 
     /// Returns the WAL row that refers to this file and thereby commits it.
-    pub fn mention(&self) -> Change {
+    pub(crate) fn mention(&self) -> Change {
         let key = Bytes::from_static(&RESERVED_KEY);
         Change::put(Space::Node, key, self.number.to_be_bytes().to_vec())
     }

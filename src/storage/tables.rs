@@ -127,7 +127,7 @@ impl Moment {
 }
 
 impl FrozenTables {
-    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let tree = &self.trees[self.moment.cuts.tree_of(self.space, key)];
         let value = self.moment.snapshot.get(tree, key);
         let value = value.map_err(|error| unreadable(&self.moment.damage, &error))?;
@@ -135,7 +135,7 @@ impl FrozenTables {
     }
 
     /// Returns the rows of `[from, to)` in key order.
-    pub fn rows(
+    pub(crate) fn rows(
         &self,
         from: &[u8],
         to: &[u8],
@@ -147,7 +147,7 @@ impl FrozenTables {
 
 impl Tables {
     /// Opens the tables of a data directory, or creates them if the directory is new.
-    pub fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
+    pub(crate) fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
         if !dir.is_fresh() {
             check_files(dir)?;
             manifest::prepare(dir)?;
@@ -166,7 +166,7 @@ impl Tables {
         })
     }
 
-    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let cuts = self.cuts.read();
         self.tree(space, cuts.tree_of(space, key))
             .get(key)
@@ -174,7 +174,7 @@ impl Tables {
             .map_err(|error| unreadable(&self.damage, &error))
     }
 
-    pub fn snapshot(&self) -> Moment {
+    pub(crate) fn snapshot(&self) -> Moment {
         let cuts = self.cuts.read();
         Moment {
             snapshot: self.db.snapshot(),
@@ -184,7 +184,7 @@ impl Tables {
     }
 
     /// Returns the rows of `[from, to)` in a snapshot, in key order. An empty `to` means no upper bound.
-    pub fn rows(
+    pub(crate) fn rows(
         &self,
         moment: &Moment,
         space: Space,
@@ -195,7 +195,7 @@ impl Tables {
     }
 
     /// Takes a snapshot of one keyspace.
-    pub fn freeze(&self, space: Space) -> FrozenTables {
+    pub(crate) fn freeze(&self, space: Space) -> FrozenTables {
         let moment = self.snapshot();
         let trees = [0, 1].map(|tree| self.tree(space, tree).clone());
         FrozenTables {
@@ -206,7 +206,7 @@ impl Tables {
     }
 
     /// Durably flushes a memtable to the tables, writing the flush position `marker` last. Idempotent.
-    pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
+    pub(crate) fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
         self.change(|| {
             for space in [Space::Pages, Space::Data, Space::Hints, Space::Node] {
@@ -236,7 +236,7 @@ impl Tables {
     }
 
     /// Returns the WAL position up to which rows have been flushed.
-    pub fn marker(&self) -> Result<Marker, StoreError> {
+    pub(crate) fn marker(&self) -> Result<Marker, StoreError> {
         match self.get(Space::Clocks, &RESERVED_KEY)? {
             None => Ok(Marker::default()),
             Some(raw) => decode_marker(raw).ok_or_else(|| {
@@ -247,7 +247,7 @@ impl Tables {
 
     /// Rewrites the manifests before flushed WAL segments are deleted. After a failed sync, the manifests may exist only in the
     /// page cache.
-    pub fn confirm(&self) -> Result<(), String> {
+    pub(crate) fn confirm(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
         self.change(|| {
             Ok(self
@@ -257,7 +257,7 @@ impl Tables {
     }
 
     /// Returns the usage statistics of the tables.
-    pub fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
+    pub(crate) fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
         StoreUsage {
             disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
@@ -298,7 +298,7 @@ impl Tables {
     }
 
     /// Flushes one keyspace of a memtable. The flush position `marker`, if given, is stored under the reserved key.
-    pub fn ingest_space(
+    pub(crate) fn ingest_space(
         &self,
         space: Space,
         memtable: &Memtable,

@@ -12,7 +12,7 @@
 /// The number of leaves, which determines how precisely differences are located.
 pub const LEAVES: usize = 1024;
 
-pub const BRANCHES: usize = 32;
+pub(crate) const BRANCHES: usize = 32;
 
 pub const LEAVES_PER_BRANCH: usize = LEAVES / BRANCHES;
 
@@ -47,7 +47,7 @@ impl HashTree {
     }
 
     /// XORs another tree into this one.
-    pub fn toggle_all(&mut self, other: &HashTree) {
+    pub(crate) fn toggle_all(&mut self, other: &HashTree) {
         let leaves = other.0.iter().flat_map(|it| it.leaves.as_flattened());
         for (leaf, hash) in leaves.enumerate() {
             self.toggle(leaf, *hash);
@@ -55,7 +55,7 @@ impl HashTree {
     }
 
     /// Prefetches the hashes that [`toggle`](Self::toggle) changes.
-    pub fn touch(&self, leaf: usize) -> u128 {
+    pub(crate) fn touch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
         self.0.as_ref().map_or(0, |levels| {
@@ -64,12 +64,12 @@ impl HashTree {
     }
 
     /// Returns the hash of all rows; 0 if there are none.
-    pub fn root(&self) -> u128 {
+    pub(crate) fn root(&self) -> u128 {
         self.0.as_ref().map_or(0, |levels| levels.root)
     }
 
     /// Returns the hashes of the root's children.
-    pub fn branches(&self) -> Hashes {
+    pub(crate) fn branches(&self) -> Hashes {
         self.0
             .as_ref()
             .map_or([0; BRANCHES], |levels| levels.branches)
@@ -83,13 +83,13 @@ impl HashTree {
     }
 
     /// Returns the indexes of the branches that differ from a peer's [`branches`](Self::branches).
-    pub fn differing_branches(&self, peer: &Hashes) -> Vec<usize> {
+    fn differing_branches(&self, peer: &Hashes) -> Vec<usize> {
         differing(&self.branches(), peer).collect()
     }
 
     /// Returns the leaves of `branch` that differ from a peer's [`leaves`](Self::leaves), numbered as for
     /// [`toggle`](Self::toggle).
-    pub fn differing_leaves(&self, branch: usize, peer: &Hashes) -> Vec<usize> {
+    fn differing_leaves(&self, branch: usize, peer: &Hashes) -> Vec<usize> {
         let first = branch % BRANCHES * LEAVES_PER_BRANCH;
         differing(&self.leaves(branch), peer)
             .map(|leaf| first + leaf)

@@ -18,12 +18,12 @@ pub(super) struct Waiters {
 
 impl Waiters {
     /// Returns the counter's current value.
-    pub fn reached(&self) -> u64 {
+    pub(crate) fn reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }
 
     /// Returns true if the counter has reached `number`; otherwise registers `waker`.
-    pub fn register(&self, number: u64, waker: &Waker) -> bool {
+    pub(crate) fn register(&self, number: u64, waker: &Waker) -> bool {
         let mut list = self.list.lock();
         // Check under the lock: `advance` updates the counter before locking, so no wakeup is lost.
         if self.reached() >= number {
@@ -37,13 +37,13 @@ impl Waiters {
     }
 
     /// Advances the counter and wakes only the tasks that wait for `number` or less.
-    pub fn advance(&self, number: u64) {
+    pub(crate) fn advance(&self, number: u64) {
         self.reached.fetch_max(number, Ordering::AcqRel);
         self.wake_until(number);
     }
 
     /// Wakes all waiters, so that they can observe a failure.
-    pub fn wake_all(&self) {
+    pub(crate) fn wake_all(&self) {
         self.wake_until(u64::MAX);
     }
 

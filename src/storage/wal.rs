@@ -49,9 +49,9 @@ const BLOCK_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Marker {
     /// The last segment whose rows are all in tables.
-    pub segment: u64,
+    pub(crate) segment: u64,
     /// The sequence number of the last frame in `segment`.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
 }
 
 pub(super) struct Wal {
@@ -89,17 +89,17 @@ struct Segment {
 #[derive(Debug)]
 pub(super) struct Sealed {
     /// The WAL position at the end of this segment.
-    pub marker: Marker,
-    pub memtable: Arc<Memtable>,
+    pub(crate) marker: Marker,
+    pub(crate) memtable: Arc<Memtable>,
     /// The segment's size on disk.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The id of the staged batch file at the start of this segment, if any.
-    pub staged: Option<u64>,
+    pub(crate) staged: Option<u64>,
 }
 
 impl Wal {
     /// Opens the WAL in `dir` for writing, with a new segment after those that [`recover`] found.
-    pub fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Wal> {
+    pub(crate) fn begin(dir: &Path, boot: u128, found: &Recovered) -> io::Result<Wal> {
         let first = Segment::create(dir, found.next_number, boot)?;
         let writer = Writer {
             segment: first,
@@ -125,23 +125,23 @@ impl Wal {
     }
 
     /// Bytes in the segment that is being written.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len.load(Ordering::Relaxed)
     }
 
     /// Takes the append lock.
-    pub fn writer(&self) -> MutexGuard<'_, Writer> {
+    pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock()
     }
 
     /// Takes the append lock if it is free.
-    pub fn try_writer(&self) -> Option<MutexGuard<'_, Writer>> {
+    pub(crate) fn try_writer(&self) -> Option<MutexGuard<'_, Writer>> {
         self.writer.try_lock()
     }
 
     /// Appends a frame and returns its encoded rows, for [`segment::read_rows`]. After an error, recovery may or may not find the
     /// frame.
-    pub fn append(&self, writer: &mut Writer, changes: &[Change]) -> io::Result<Bytes> {
+    pub(crate) fn append(&self, writer: &mut Writer, changes: &[Change]) -> io::Result<Bytes> {
         let len = segment::frame_len(changes);
         if writer.block.capacity() < len {
             writer.block = BytesMut::with_capacity(len.max(BLOCK_BYTES));
@@ -163,7 +163,7 @@ impl Wal {
     }
 
     /// Switches to the spare segment or a new one. Returns the end position and size of the previous segment.
-    pub fn rotate(&self, writer: &mut Writer) -> io::Result<(Marker, u64)> {
+    pub(crate) fn rotate(&self, writer: &mut Writer) -> io::Result<(Marker, u64)> {
         let next = match writer.spare.take() {
             Some(spare) => spare,
             None => Segment::create(&self.dir, writer.take_number(), self.boot)?,
@@ -180,7 +180,7 @@ impl Wal {
     }
 
     /// Creates the next segment in advance, unless a spare one exists.
-    pub fn prepare(&self) -> io::Result<()> {
+    pub(crate) fn prepare(&self) -> io::Result<()> {
         self.reserve_spare()
             .map_or(Ok(()), |number| self.create_spare(number))
     }
@@ -205,7 +205,7 @@ impl Wal {
     }
 
     /// Syncs all frames appended before this call.
-    pub fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         let mut writer = self.writer.lock();
         let mut files: Vec<_> = writer.unsynced.drain(..).map(|full| full.file).collect();
@@ -219,7 +219,7 @@ impl Wal {
     }
 
     /// Syncs and closes the sealed segments up to `marker`.
-    pub fn sync_through(&self, marker: Marker) -> io::Result<()> {
+    pub(crate) fn sync_through(&self, marker: Marker) -> io::Result<()> {
         let mut failed = self.sync_failed.lock();
         let mut writer = self.writer.lock();
         let covered = |full: &mut Segment| full.number <= marker.segment;
@@ -246,17 +246,17 @@ impl Wal {
     }
 
     /// Adds the size of a staged batch file to that of the active segment.
-    pub fn count_staged(&self, writer: &mut Writer, bytes: u64) {
+    pub(crate) fn count_staged(&self, writer: &mut Writer, bytes: u64) {
         writer.len = writer.len.saturating_add(bytes);
         self.len.store(writer.len, Ordering::Relaxed);
     }
 
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Deletes a flushed or unused segment.
-    pub fn remove(&self, number: u64) -> io::Result<()> {
+    pub(crate) fn remove(&self, number: u64) -> io::Result<()> {
         fs::remove_file(path_of(&self.dir, number))
     }
 }
@@ -273,13 +273,13 @@ impl Writer {
     }
 
     /// Returns whether the next segment has already been created.
-    pub fn has_spare(&self) -> bool {
+    pub(crate) fn has_spare(&self) -> bool {
         self.spare.is_some()
     }
 
     /// Redirects writes to `file`, to simulate a failing disk in tests.
     #[cfg(test)]
-    pub fn break_with(&mut self, file: File) {
+    pub(crate) fn break_with(&mut self, file: File) {
         self.segment.file = Arc::new(file);
     }
 
@@ -311,23 +311,23 @@ impl Segment {
 #[derive(Debug)]
 pub(super) struct Recovered {
     /// The non-empty unflushed segments, oldest first.
-    pub sealed: Vec<Sealed>,
+    pub(crate) sealed: Vec<Sealed>,
     /// The sequence number of the last recovered frame.
     last: u64,
     next_number: u64,
     /// The files to delete once a new segment exists.
     obsolete: Vec<PathBuf>,
     /// Whether `obsolete` includes flushed segments, whose rows will then exist only in tables.
-    pub flushed: bool,
+    pub(crate) flushed: bool,
     /// Recovery discarded a full-length but corrupt last frame.
-    pub has_lost_end: bool,
+    pub(crate) has_lost_end: bool,
     /// A warning to log for the operator.
-    pub notice: Option<String>,
+    pub(crate) notice: Option<String>,
 }
 
 impl Recovered {
     /// The empty result for a new write-ahead log.
-    pub fn none() -> Recovered {
+    pub(crate) fn none() -> Recovered {
         Recovered {
             sealed: Vec::new(),
             last: 0,
@@ -340,7 +340,7 @@ impl Recovered {
     }
 
     /// Deletes the obsolete files, such as flushed and empty segments.
-    pub fn clean_up(&self) -> io::Result<()> {
+    pub(crate) fn clean_up(&self) -> io::Result<()> {
         self.obsolete.iter().try_for_each(fs::remove_file)
     }
 }

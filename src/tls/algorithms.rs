@@ -12,7 +12,7 @@ use rustls::pki_types::{
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
-pub static SUPPORTED: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+pub(crate) static SUPPORTED: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = super::suites::provider().signature_verification_algorithms;
     let mut all = ring.all.to_vec();
     let mut mapping = ring.mapping.to_vec();

@@ -16,17 +16,17 @@ use super::{Party, TlsError, defect, files, suites};
 use crate::config::{KeyFiles, Requirement, TlsConfig};
 
 /// The rustls configurations of a node, one for each kind of connection.
-pub struct Contexts {
+pub(crate) struct Contexts {
     clients: Arc<ServerConfig>,
     peers: Arc<ServerConfig>,
     admin: Arc<ServerConfig>,
-    pub dialling: Arc<ClientConfig>,
+    pub(crate) dialling: Arc<ClientConfig>,
     /// See [`super::Tls::expires`].
-    pub expires: u64,
+    pub(crate) expires: u64,
 }
 
 impl Contexts {
-    pub fn load(config: &TlsConfig) -> Result<Contexts, TlsError> {
+    pub(crate) fn load(config: &TlsConfig) -> Result<Contexts, TlsError> {
         let own_files = config
             .server
             .as_ref()
@@ -67,7 +67,7 @@ impl Contexts {
         })
     }
 
-    pub fn for_accepting(&self, party: Party) -> Arc<ServerConfig> {
+    pub(crate) fn for_accepting(&self, party: Party) -> Arc<ServerConfig> {
         match party {
             Party::Client => self.clients.clone(),
             Party::Peer => self.peers.clone(),
@@ -78,7 +78,7 @@ impl Contexts {
 
 /// Returns the client configuration of subcommands like `redynamo status`. Given a node's own settings, it trusts that node's
 /// certificate too.
-pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
+pub(crate) fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
     let mut trusted = files::authorities(config)?;
     if let Some(own) = &config.server {
         trusted.extend(files::certificates(&own.certificate)?.into_iter().take(1));
@@ -99,7 +99,7 @@ pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsErro
 
 /// Builds the client configuration for `redynamo import`. With an explicit CA, the host name is not checked, as in Redis. The
 /// system's CAs issue certificates to anyone, so with them the host name must match.
-pub fn for_source(
+pub(crate) fn for_source(
     authority: Option<&Path>,
     own: Option<&KeyFiles>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
@@ -111,7 +111,9 @@ pub fn for_source(
 }
 
 /// Returns the client configuration for HTTPS: the server's certificate must name its host.
-pub fn for_https(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<ClientConfig>, TlsError> {
+pub(crate) fn for_https(
+    trusted: Vec<CertificateDer<'static>>,
+) -> Result<Arc<ClientConfig>, TlsError> {
     for_other_service(Trust::new(trusted).checking_name(), None)
 }
 

@@ -17,7 +17,7 @@ const MIN_RSA_KEY_BYTES: usize = 268;
 
 /// The reason for rejecting a certificate. Subjects are escaped in messages, because the peer controls them.
 #[derive(Debug, thiserror::Error)]
-pub enum CertificateDefect {
+pub(crate) enum CertificateDefect {
     #[error(
         "{subject:?} is signed with {algorithm}, which is not supported in this form; issue it again with SHA-256"
     )]
@@ -31,7 +31,7 @@ pub enum CertificateDefect {
 }
 
 impl CertificateDefect {
-    pub fn in_signature(certificate: &Certificate) -> Option<CertificateDefect> {
+    pub(crate) fn in_signature(certificate: &Certificate) -> Option<CertificateDefect> {
         let body = &certificate.tbs_certificate;
         let id = contents(&body.signature)?;
         let is_known = SUPPORTED
@@ -45,7 +45,7 @@ impl CertificateDefect {
         })
     }
 
-    pub fn in_key(certificate: &Certificate) -> Option<CertificateDefect> {
+    pub(crate) fn in_key(certificate: &Certificate) -> Option<CertificateDefect> {
         let key = &certificate.tbs_certificate.subject_public_key_info;
         let (id, subject) = (contents(&key.algorithm)?, subject(certificate));
         if !SUPPORTED
@@ -99,7 +99,7 @@ pub fn describe(error: &Error) -> String {
 }
 
 /// Returns why the peer's certificate was rejected, if that caused `error`.
-pub fn certificate_refusal(error: &io::Error) -> Option<String> {
+pub(crate) fn certificate_refusal(error: &io::Error) -> Option<String> {
     let error: &Error = error.get_ref()?.downcast_ref()?;
     matches!(error, Error::InvalidCertificate(_)).then(|| describe(error))
 }

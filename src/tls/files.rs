@@ -18,7 +18,7 @@ use super::TlsError;
 use super::trust::public_key;
 use crate::config::{KeyFiles, Secret, TlsConfig, decode};
 
-pub fn wrong(path: &Path, why: impl Display) -> TlsError {
+pub(crate) fn wrong(path: &Path, why: impl Display) -> TlsError {
     TlsError(format!("{}: {why}", path.display()))
 }
 
@@ -54,7 +54,7 @@ fn sections<'t>(text: &'t str, label: &'t str) -> impl Iterator<Item = (usize, S
 }
 
 /// Reads the certificates in a PEM file. Fails if there are none.
-pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = |(line, section): (usize, String)| {
         let certificate = CertificateDer::from_pem_slice(section.as_bytes()).ok();
         let sound =
@@ -119,7 +119,7 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
 }
 
 /// Loads a certificate chain and its key. Checks that they match and that the certificate is currently valid.
-pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
+pub(crate) fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = certificates(&files.certificate)?;
     let key = any_supported_type(&key(&files.key, files.password.as_ref())?).map_err(|_| {
         wrong(
@@ -161,7 +161,7 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
 }
 
 /// Returns the certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`.
-pub fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn authorities(config: &TlsConfig) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let mut all = config
         .authority_file
         .as_deref()
@@ -202,7 +202,7 @@ fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Hashes the contents of all configured TLS files, to detect changes.
-pub fn digest(config: &TlsConfig) -> u128 {
+pub(crate) fn digest(config: &TlsConfig) -> u128 {
     let own = config
         .server
         .iter()

@@ -14,14 +14,14 @@ use x509_cert::{Certificate, Version};
 use super::algorithms::SUPPORTED;
 
 #[derive(Debug)]
-pub struct NormalizedLeaf {
-    pub der: CertificateDer<'static>,
+pub(crate) struct NormalizedLeaf {
+    pub(crate) der: CertificateDer<'static>,
     body: Vec<u8>,
     original_body: Vec<u8>,
 }
 
 impl NormalizedLeaf {
-    pub fn of(original: &Certificate) -> der::Result<NormalizedLeaf> {
+    pub(crate) fn of(original: &Certificate) -> der::Result<NormalizedLeaf> {
         let mut copy = original.clone();
         let body = &mut copy.tbs_certificate;
         match &mut body.extensions {
@@ -37,7 +37,7 @@ impl NormalizedLeaf {
     }
 
     /// Returns signature algorithms that verify the original certificate's bytes in place of the normalized copy.
-    pub fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
+    pub(crate) fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
         SUPPORTED
             .all
             .iter()

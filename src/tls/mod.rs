@@ -30,16 +30,17 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::contexts::Contexts;
-pub use self::contexts::{for_command_line, for_https, for_source};
-pub use self::defect::{certificate_refusal, describe};
-pub use self::transport::Stream;
+pub(crate) use self::contexts::{for_command_line, for_https, for_source};
+pub(crate) use self::defect::certificate_refusal;
+pub use self::defect::describe;
+pub(crate) use self::transport::Stream;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;
 
 /// The first byte of a TLS handshake. No other protocol that a node accepts starts with it.
-pub const HANDSHAKE: u8 = 0x16;
+pub(crate) const HANDSHAKE: u8 = 0x16;
 /// The log message for a TLS handshake on a plaintext port.
-pub const UNEXPECTED_TLS: &str = "the client uses TLS, and this port does not";
+pub(crate) const UNEXPECTED_TLS: &str = "the client uses TLS, and this port does not";
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the TLS files are polled for changes.
@@ -108,7 +109,7 @@ impl Tls {
     }
 
     /// Returns the earliest expiry of the certificates that this node depends on, in seconds since the epoch.
-    pub fn expires(&self) -> Option<u64> {
+    pub(crate) fn expires(&self) -> Option<u64> {
         self.contexts
             .load()
             .as_ref()
@@ -116,17 +117,17 @@ impl Tls {
     }
 
     /// Counts an unencrypted peer connection until the returned guard is dropped.
-    pub fn count_plain_link(&self) -> Arc<()> {
+    pub(crate) fn count_plain_link(&self) -> Arc<()> {
         self.plain_links.clone()
     }
 
     /// Returns the number of unencrypted peer connections.
-    pub fn plain_links(&self) -> u64 {
+    pub(crate) fn plain_links(&self) -> u64 {
         Arc::strong_count(&self.plain_links) as u64 - 1
     }
 
     /// Reads the files again whenever they have changed, for as long as the node runs.
-    pub async fn watch_files(self: Arc<Self>) {
+    pub(crate) async fn watch_files(self: Arc<Self>) {
         let mut seen = None;
         loop {
             sleep(LOOK).await;

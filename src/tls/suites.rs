@@ -10,12 +10,12 @@ use super::TlsError;
 /// Returns the `ring` crypto provider. It lacks post-quantum key exchange; aws-lc has that, but is a far larger C library to
 /// build.
 #[allow(deprecated, reason = "rustls marks ring so for that lack alone")]
-pub fn provider() -> CryptoProvider {
+pub(crate) fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
 /// Returns the cipher suites that the settings enable, in order of preference. A TLS version without suites is disabled.
-pub fn chosen(
+pub(crate) fn chosen(
     protocols: &str,
     for_13: &str,
     for_12: &str,

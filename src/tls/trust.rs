@@ -25,7 +25,7 @@ use super::leaf::NormalizedLeaf;
 
 /// The authorities that are trusted.
 #[derive(Debug, Clone)]
-pub struct Trust {
+pub(crate) struct Trust {
     certificates: Vec<CertificateDer<'static>>,
     authorities: Vec<Authority>,
     /// Whether a server's certificate must name its host.
@@ -54,7 +54,7 @@ impl Authority {
 const MAX_DEPTH: usize = 6;
 
 impl Trust {
-    pub fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
+    pub(crate) fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
         Trust {
             authorities: certificates.iter().filter_map(Authority::of).collect(),
             certificates,
@@ -64,7 +64,7 @@ impl Trust {
     }
 
     /// Makes client certificates optional. A certificate that is presented must still be valid.
-    pub fn optional(self) -> Trust {
+    pub(crate) fn optional(self) -> Trust {
         Trust {
             mandatory: false,
             ..self
@@ -72,14 +72,14 @@ impl Trust {
     }
 
     /// Requires a server's certificate to name its host.
-    pub fn checking_name(self) -> Trust {
+    pub(crate) fn checking_name(self) -> Trust {
         Trust {
             checks_name: true,
             ..self
         }
     }
 
-    pub fn verify(
+    pub(crate) fn verify(
         &self,
         leaf: &CertificateDer,
         chain: &[CertificateDer],
@@ -182,7 +182,7 @@ impl Trust {
     }
 
     /// Returns the earliest expiry in a chain or of its trusted issuer, in seconds since the epoch.
-    pub fn expiry_of(&self, chain: &[CertificateDer]) -> u64 {
+    pub(crate) fn expiry_of(&self, chain: &[CertificateDer]) -> u64 {
         let chain: Vec<Certificate> = chain
             .iter()
             .filter_map(|der| Certificate::from_der(der).ok())
@@ -267,7 +267,7 @@ fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, Cer
     public_key(&leaf).ok_or(CertificateError::BadEncoding)
 }
 
-pub fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
+pub(crate) fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
     certificate
         .tbs_certificate
         .subject_public_key_info
@@ -295,7 +295,7 @@ fn expiry(certificate: &Certificate) -> u64 {
 }
 
 /// Returns the first common name of a certificate's subject.
-pub fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
+pub(crate) fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
     let subject = Certificate::from_der(certificate)
         .ok()?
         .tbs_certificate

@@ -269,7 +269,7 @@ impl Client {
             redirect: None,
             redirect_broken: false.into(),
         };
-        let table = coordinator.tracking.table();
+        let table = coordinator.tracking().table();
         table.set_max_keys(if run.world.below(8) == 0 { 3 } else { 0 });
         Client {
             run,
@@ -294,7 +294,7 @@ impl Client {
                     Invalidation::All => tally.by_all += std::mem::take(&mut *cache).len() as u64,
                 }
             });
-        self.coordinator.tracking.connect().await;
+        self.coordinator.tracking().connect().await;
         self.table.discard_held(self.id);
         self.table.hold_back(self.id, HoldBack::Nothing);
         let world = &self.run.world;

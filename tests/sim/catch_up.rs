@@ -45,7 +45,7 @@ fn put_everywhere(world: &World, at: usize) {
 /// Partitions that a node coordinates.
 fn coordinated(world: &World, at: usize) -> Vec<Partition> {
     let (node, _) = world.node(at).unwrap();
-    let view = node.coordinator.view.load();
+    let view = node.coordinator.view().load();
     view.ring
         .partitions()
         .iter()
@@ -72,7 +72,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
                 .unwrap()
                 .0
                 .coordinator
-                .throttle
+                .throttle()
                 .set_rules(slow)
         });
         [1, 2].iter().for_each(|at| put_everywhere(&world, *at));
@@ -173,7 +173,7 @@ async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
             .unwrap()
             .0
             .coordinator
-            .view
+            .view()
             .load()
             .counts(world.id(at))
     };
@@ -262,7 +262,7 @@ fn a_wiped_last_owner_joins_quorums_only_after_contacting_all_members() {
         world.crash(cluster.order[emptied], Crash::Wipe);
         cluster.revive(emptied);
         let id = world.id(cluster.order[emptied]);
-        let counts = || cluster.node(emptied).coordinator.view.load().counts(id);
+        let counts = || cluster.node(emptied).coordinator.view().load().counts(id);
         sleep(Duration::from_secs(30)).await;
         assert!(!counts(), "it has not heard who has it");
         [emptied, witness]

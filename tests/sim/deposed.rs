@@ -28,7 +28,7 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
         sleep(Duration::from_secs(3)).await;
         let (db, partition) = (Db(0), Partition(0));
         let [old, new, third] = [0, 1, 2].map(|place| cluster.node(place));
-        old.coordinator.quorums.set_strict(|_| strict);
+        old.coordinator.quorums().set_strict(|_| strict);
         let term = new.replica().terms().latest(partition).next(new.me);
         for node in [&new, &third] {
             node.replica().terms().adopt(partition, term).unwrap();
@@ -57,7 +57,7 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
             cluster
                 .node(place)
                 .coordinator
-                .quorums
+                .quorums()
                 .set_strict(|_| strict);
         }
         assert_eq!(cluster.ask(0, SLOPPY, "DEL new").await, Reply::Int(0));

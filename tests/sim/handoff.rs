@@ -43,7 +43,7 @@ fn hints(world: &World) -> u64 {
 fn outside(world: &World) -> usize {
     let of = |at: usize| {
         let node = node(world, at);
-        let view = node.coordinator.view.load_full();
+        let view = node.coordinator.view().load_full();
         node.replica()
             .reclaimer()
             .regions_outside(|region| view.owns_region(region))
@@ -83,7 +83,7 @@ fn hints_reach_their_owners_and_are_then_dropped_on_a_lossy_network() {
             world.crash(away, Crash::Kill);
             while node(&world, other)
                 .coordinator
-                .view
+                .view()
                 .load()
                 .is_live(world.id(away))
             {

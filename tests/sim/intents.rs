@@ -424,7 +424,7 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
     );
     sender
         .coordinator
-        .env
+        .env()
         .call(rig.world.id(0), &request)
         .await
         .unwrap();
@@ -449,7 +449,7 @@ fn a_delayed_forwarded_write_is_refused_after_its_retry_if_w_equals_n() {
                 .unwrap()
                 .0
                 .coordinator
-                .quorums
+                .quorums()
                 .set(2, 3, &[])
         });
         arrives_after_its_repetition(rig).await
@@ -535,7 +535,13 @@ fn commands_blocked_by_an_in_doubt_commit_time_out_despite_large_commands() {
             db: Db(1),
             partition: partition(&a),
         };
-        let _large = world.node(at).unwrap().0.coordinator.progress.begin(region);
+        let _large = world
+            .node(at)
+            .unwrap()
+            .0
+            .coordinator
+            .progress()
+            .begin(region);
         // Two of the transactions contend for the lock on `c` before they wait for `b`.
         let both = [format!("SET {b} 1"), format!("SET {c} 1")];
         let steps = join_all([&both[..1], &both, &both].map(|it| exec(world, at, it)));

@@ -125,7 +125,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         }
         assert_eq!(large.await.unwrap(), Reply::Nil);
         world.rests(Duration::from_secs(600)).await.unwrap();
-        let view = node.coordinator.view.load();
+        let view = node.coordinator.view().load();
         assert_ne!(view.coordinator(region.partition), Some(world.id(1)));
         world.end();
     });
@@ -265,7 +265,7 @@ fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
             .unwrap();
         // Once the node owns no partition, no layout change waits for its commands.
         let has_handed_over = || {
-            let view = leaving.coordinator.view.load();
+            let view = leaving.coordinator.view().load();
             !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))
         };
         while !has_handed_over() {
@@ -274,7 +274,7 @@ fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
         let large = tokio::spawn(set_large(world.clone(), key));
         assert_eq!(large.await.unwrap(), Reply::ok());
         sleep(Duration::from_secs(30)).await;
-        let view = world.node(1).unwrap().0.coordinator.view.load_full();
+        let view = world.node(1).unwrap().0.coordinator.view().load_full();
         assert!(!view.nodes.contains_key(&node), "it leaves afterwards");
         world.end();
     });

@@ -285,7 +285,7 @@ fn an_unacknowledged_increment_survives_failover_once_a_reply_includes_it() {
             .replica()
             .apply(
                 &Delta::of_row(region, row, change),
-                first.coordinator.env.now_ms(),
+                first.coordinator.env().now_ms(),
                 false,
             )
             .unwrap();

@@ -33,7 +33,7 @@ fn verdict(world: &World, by: usize, about: usize) -> Verdict {
 fn lives(world: &World, by: usize, about: usize) -> bool {
     node(world, by)
         .coordinator
-        .view
+        .view()
         .load()
         .is_live(world.id(about))
 }
@@ -180,7 +180,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
                 .contains("no member")
         );
         sleep(Duration::from_secs(2)).await;
-        let views = (0..3).map(|at| node(&world, at).coordinator.view.load_full());
+        let views = (0..3).map(|at| node(&world, at).coordinator.view().load_full());
         assert!(
             views
                 .into_iter()
@@ -209,7 +209,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
         assert!(
             !node(&world, 1)
                 .coordinator
-                .view
+                .view()
                 .load()
                 .nodes
                 .contains_key(&gone)

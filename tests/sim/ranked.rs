@@ -39,13 +39,13 @@ impl Cluster {
     /// Starts a cluster whose writes commit by consensus, unlike the unfenced writes of [`Cluster::of`].
     pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
         let cluster = Cluster::in_world(started(config, seed).await).await;
-        assert!(cluster.node(0).coordinator.view.load().has_steps());
+        assert!(cluster.node(0).coordinator.view().load().has_steps());
         cluster
     }
 
     pub async fn in_world(world: Arc<World>) -> Cluster {
         let nodes = world.config.nodes;
-        let view = world.node(0).unwrap().0.coordinator.view.load_full();
+        let view = world.node(0).unwrap().0.coordinator.view().load_full();
         let list = view.ring.preference(Partition(0)).to_vec();
         let order: Vec<usize> = list
             .iter()
@@ -119,7 +119,7 @@ impl Cluster {
             if self
                 .node(by)
                 .coordinator
-                .view
+                .view()
                 .load()
                 .coordinator(Partition(0))
                 == Some(id)

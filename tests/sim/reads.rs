@@ -121,7 +121,7 @@ fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
         partition: Partition(0),
     };
     let node = cluster.node(1);
-    let now = node.coordinator.env.now_ms();
+    let now = node.coordinator.env().now_ms();
     let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
     let told = Some(|delta, _| delta);
     let (_, commit) = node.replica().update(region, now, change, told).unwrap();
@@ -184,7 +184,7 @@ fn answers_although_a_removed_write_arrives(
             node.coordinator.terms().revoke_authority(Partition(0));
             let arrives = async {
                 sleep(Duration::from_millis(pause)).await;
-                let now = node.coordinator.env.now_ms();
+                let now = node.coordinator.env().now_ms();
                 node.replica().apply(&late, now, false).unwrap();
             };
             let (told, ()) = tokio::join!(cluster.ask(0, quorum, command), arrives);

@@ -99,7 +99,7 @@ pub async fn send(world: &World, at: usize, words: &str) -> Reply {
 
 /// Keys `k0`, `k1` … of which node `at` is an owner.
 pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
-    let view = world.node(at).unwrap().0.coordinator.view.load_full();
+    let view = world.node(at).unwrap().0.coordinator.view().load_full();
     let partitions = world.config.partitions;
     let id = world.id(at);
     (0..1_000_000).map(|n| format!("k{n}")).filter(move |key| {
@@ -111,7 +111,7 @@ pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
 
 /// Keys `k0`, `k1` … that node `at` coordinates when all nodes are up.
 pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> {
-    let view = world.node(at).unwrap().0.coordinator.view.load_full();
+    let view = world.node(at).unwrap().0.coordinator.view().load_full();
     let partitions = world.config.partitions;
     let id = world.id(at);
     keys_of(world, at)
@@ -414,7 +414,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
         .unwrap()
         .0
         .coordinator
-        .view
+        .view()
         .load_full()
         .ring
         .owners(Partition(0))
@@ -430,7 +430,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
         .unwrap()
         .0
         .coordinator
-        .view
+        .view()
         .load()
         .coordinator(Partition(0))
         != Some(owners[1])
@@ -444,7 +444,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
 /// reaches only the peer that also lacks them.
 async fn forgetful(seed: u64) -> (Arc<World>, usize) {
     let world = started(config(3, 3, 1), seed).await;
-    let view = world.node(0).unwrap().0.coordinator.view.load_full();
+    let view = world.node(0).unwrap().0.coordinator.view().load_full();
     let coordinator = view.coordinator(Partition(0)).unwrap();
     let at = (0..3).find(|at| world.id(*at) == coordinator).unwrap();
     let (near, far) = ((at + 1) % 3, (at + 2) % 3);

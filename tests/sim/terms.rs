@@ -95,7 +95,7 @@ fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
     cluster
         .node(by)
         .coordinator
-        .view
+        .view()
         .load()
         .counts(cluster.world.id(cluster.order[other]))
 }

@@ -239,7 +239,7 @@ fn a_flush_request_sent_to_a_non_coordinator_succeeds() {
         assert_eq!(
             asked
                 .clearer()
-                .clear_here(&regions, Some(asked.env.uptime_ms()))
+                .clear_here(&regions, Some(asked.env().uptime_ms()))
                 .await
                 .map(drop),
             Ok(())
@@ -431,7 +431,8 @@ fn commands_stay_atomic_while_a_cluster_shrinks_to_one_node() {
                             reply => panic!("{reply:?}"),
                         }
                     }
-                    rounds_alone += usize::from(node.coordinator.view.load().is_sole_everywhere());
+                    rounds_alone +=
+                        usize::from(node.coordinator.view().load().is_sole_everywhere());
                 }
                 counts
             };

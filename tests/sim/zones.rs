@@ -24,7 +24,7 @@ async fn two_zones(asked: u8) -> Arc<World> {
             .unwrap()
             .0
             .coordinator
-            .quorums
+            .quorums()
             .set_zones(asked)
     });
     world
@@ -74,9 +74,15 @@ fn a_two_zone_write_is_refused_without_effect_if_only_one_zone_is_reachable() {
             Reply::error("NOREPLICAS not done: replicas in 1 of 2 zones reachable")
         );
         assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
-        [0, 2]
-            .iter()
-            .for_each(|at| world.node(*at).unwrap().0.coordinator.quorums.set_zones(1));
+        [0, 2].iter().for_each(|at| {
+            world
+                .node(*at)
+                .unwrap()
+                .0
+                .coordinator
+                .quorums()
+                .set_zones(1)
+        });
         assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
         world.end();
     });

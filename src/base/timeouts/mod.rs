@@ -3,5 +3,5 @@
 pub mod cli;
 pub mod node;
 pub mod replication;
-pub mod server;
+pub(crate) mod server;
 pub mod storage;

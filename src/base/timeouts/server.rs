@@ -5,85 +5,85 @@ use std::time::Duration;
 // Clients
 
 /// The pause after a failed `accept`, which usually lacks a file descriptor.
-pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The longest wait of a paused client before it reads the wall clock again, which may have been set.
-pub const PAUSE_CLOCK_CHECK: Duration = Duration::from_secs(1);
+pub(crate) const PAUSE_CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// The longest time for which a large batch of requests delays other large batches.
-pub const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
+pub(crate) const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
 /// How long a small batch keeps others waiting when many clients are connected.
-pub const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
+pub(crate) const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
 /// How long a shutdown waits for the listeners to close.
-pub const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after its start a node delays new clients instead of replying `LOADING`.
-pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// How long a new client waits for another to disconnect when `maxclients` is reached.
-pub const CLIENT_SLOT_WAIT: Duration = Duration::from_millis(20);
+pub(crate) const CLIENT_SLOT_WAIT: Duration = Duration::from_millis(20);
 /// How long a client whose connection is being closed may stay silent.
-pub const CLOSING_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CLOSING_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long input is drained from a connection that is being closed.
-pub const CLOSING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Every connection has this long for its login, however many there are: a pool opens thousands at once.
-pub const LOGIN_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const LOGIN_GRACE: Duration = Duration::from_secs(1);
 /// A connection without requests for this long frees its buffers.
-pub const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a stable slot map. Without the wait, a series of partition moves would redirect a command
 /// until its client gives up.
-pub const STABLE_SLOTS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const STABLE_SLOTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for cluster clients to follow a `MOVED`.
-pub const REDIRECT_GRACE: Duration = Duration::from_millis(500);
+pub(crate) const REDIRECT_GRACE: Duration = Duration::from_millis(500);
 /// How long a follower may neither read nor write: Redis' default `repl-timeout`.
-pub const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `MIGRATE` keeps an unused connection.
-pub const MIGRATE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const MIGRATE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit for one request on the admin port.
-pub const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for one export to the trace collector.
-pub const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 // The disk
 
 /// The limit for measuring the free disk space.
-pub const DISK_SPACE_TIMEOUT: Duration = Duration::from_millis(50);
+pub(crate) const DISK_SPACE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The limit for probing a disk that has failed.
-pub const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a change of settings waits for a disk that hangs.
-pub const SETTINGS_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const SETTINGS_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a scrub waits for the write-ahead log to be flushed.
-pub const SCRUB_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SCRUB_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long threads and calls may keep using a store that has failed or is closed.
-pub const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for the threads of a failed store.
-pub const COMMITTER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const COMMITTER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the serving threads may take to end the process after the disk has timed out.
-pub const ORDERLY_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const ORDERLY_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 // Peers
 
 /// The limit for one attempt to resolve or dial an address.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for connecting to a peer, including the handshake.
-pub const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A link whose pings are unanswered for this long is reconnected. After an outage of a minute, TCP's backoff would
 /// take nearly another minute.
-pub const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for the handshake of an incoming peer connection.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node of 0.2.0 may take to describe itself.
-pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
-pub const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection is still served after it stops matching the security settings.
-pub const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);
 /// How long a starting node waits for its peers to notice it.
-pub const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the founder of a multi-machine cluster waits in case an existing cluster contacts it as a member. Such a cluster
 /// retries once a second.
-pub const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a starting node waits for the first attempt on each link.
-pub const FIRST_ATTEMPTS_TIMEOUT: Duration = LINK_CONNECT_TIMEOUT.saturating_mul(2);
+pub(crate) const FIRST_ATTEMPTS_TIMEOUT: Duration = LINK_CONNECT_TIMEOUT.saturating_mul(2);
 
 /// How long clients have to move to other nodes. A supervisor kills the process after `shutdown-timeout`, so a fifth of
 /// that is left for closing the store.
-pub fn handover_timeout(shutdown_timeout: Duration) -> Duration {
+pub(crate) fn handover_timeout(shutdown_timeout: Duration) -> Duration {
     shutdown_timeout - shutdown_timeout / 5
 }

@@ -11,25 +11,25 @@ use super::wire::Args;
 use crate::resp::client_side::{stream_command, write_command};
 use crate::ring::slot::hashtag;
 
-pub struct TargetCommand {
-    pub db: u8,
-    pub args: Args,
+pub(crate) struct TargetCommand {
+    pub(crate) db: u8,
+    pub(crate) args: Args,
     /// The keys that the command writes, followed by those that it only reads.
-    pub keys: SmallVec<[Name; 1]>,
+    pub(crate) keys: SmallVec<[Name; 1]>,
     /// The number of leading entries of `keys` that are written.
-    pub written: usize,
+    pub(crate) written: usize,
     /// The value of a `SET` that is too large for memory. It is sent as the third argument.
-    pub value_file: Option<File>,
+    pub(crate) value_file: Option<File>,
     /// Whether the key is deleted first, in the same transaction as the command.
-    pub replaces: bool,
+    pub(crate) replaces: bool,
     /// The time from which a key or field that the command depends on may have expired in the target.
-    pub valid_until: u64,
+    pub(crate) valid_until: u64,
     /// Whether an error reply causes the keys to be copied again instead of being reported.
-    pub recopy_on_error: bool,
+    pub(crate) recopy_on_error: bool,
 }
 
 impl TargetCommand {
-    pub fn new(name: &Name, args: Args) -> TargetCommand {
+    pub(crate) fn new(name: &Name, args: Args) -> TargetCommand {
         TargetCommand {
             db: name.db,
             args,
@@ -60,7 +60,7 @@ impl TargetCommand {
 }
 
 /// The batch indexes of commands sent together: a single command, or a transaction on one hash tag.
-pub type Unit = SmallVec<[usize; 2]>;
+pub(crate) type Unit = SmallVec<[usize; 2]>;
 
 /// A key or hash tag with this many commands in a batch is written in transactions of up to `LONGEST_UNIT` commands.
 const BUSY: usize = 16;
@@ -96,7 +96,7 @@ struct Place {
 ///
 /// Commands on one key or hash tag (a group) stay in order on one connection. A repeated key stalls a node's pipeline until the
 /// other replicas reply. So groups are interleaved round-robin, and a busy group's commands share transactions.
-pub fn schedule(
+pub(crate) fn schedule(
     ops: &[TargetCommand],
     lanes: usize,
     lane_of: impl Fn(&Name) -> usize,
@@ -143,16 +143,23 @@ pub fn schedule(
 }
 
 /// Splits a connection's commands into consecutive runs on the same database. Each run needs a `SELECT`.
-pub fn runs<'a>(ops: &'a [TargetCommand], lane: &'a [Unit]) -> impl Iterator<Item = &'a [Unit]> {
+pub(crate) fn runs<'a>(
+    ops: &'a [TargetCommand],
+    lane: &'a [Unit],
+) -> impl Iterator<Item = &'a [Unit]> {
     lane.chunk_by(|one, next| ops[one[0]].db == ops[next[0]].db)
 }
 
 /// Returns the number of commands between `MULTI` and `EXEC`, or `None` if `unit` needs no transaction.
-pub fn queued(ops: &[TargetCommand], unit: &Unit) -> Option<usize> {
+pub(crate) fn queued(ops: &[TargetCommand], unit: &Unit) -> Option<usize> {
     Some(unit.len() + usize::from(ops[unit[0]].replaces)).filter(|count| *count > 1)
 }
 
-pub fn write_lane(mut out: impl Write, ops: &[TargetCommand], lane: &[Unit]) -> io::Result<()> {
+pub(crate) fn write_lane(
+    mut out: impl Write,
+    ops: &[TargetCommand],
+    lane: &[Unit],
+) -> io::Result<()> {
     for run in runs(ops, lane) {
         write_command(&mut out, &["SELECT", &ops[run[0][0]].db.to_string()])?;
         for unit in run {

@@ -16,26 +16,26 @@ use super::state::{Checkpoint, Name, Phase, State, Table};
 use super::target::{Failure, ImportTarget, Sent};
 use super::wire::args;
 
-pub const BATCH_OPS: usize = 4096;
-pub const BATCH_BYTES: usize = 1 << 20;
+pub(crate) const BATCH_OPS: usize = 4096;
+pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
 /// How far the target's clocks may be ahead of this machine's, in milliseconds.
 const CLOCK_SKEW: u64 = 1000;
 
-pub struct Copier<'a> {
-    pub job: &'a Job,
-    pub progress: &'a Mutex<ImportProgress>,
-    pub state: State,
-    pub at: Checkpoint,
-    pub policy: Policy,
+pub(crate) struct Copier<'a> {
+    pub(crate) job: &'a Job,
+    pub(crate) progress: &'a Mutex<ImportProgress>,
+    pub(crate) state: State,
+    pub(crate) at: Checkpoint,
+    pub(crate) policy: Policy,
     /// Whether [`Table::Existing`] may have rows; an empty target saves a lookup for each key.
-    pub has_existing: bool,
+    pub(crate) has_existing: bool,
     /// Whether to copy function libraries. All primaries of a cluster have the same ones, so only one copier does.
-    pub copies_libraries: bool,
+    pub(crate) copies_libraries: bool,
     /// Whether expiry times are postponed, so that no key expires during an AOF replay.
-    pub postpones: bool,
+    pub(crate) postpones: bool,
     /// Whether the keys that are being loaded have never been written, so that none needs deleting first.
-    pub is_first_pass: bool,
+    pub(crate) is_first_pass: bool,
     target: ImportTarget<'a>,
     batch: Vec<TargetCommand>,
     batch_bytes: usize,
@@ -49,13 +49,13 @@ pub struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub fn open(
+    pub(crate) fn open(
         job: &'a Job,
         dir: &Path,
         progress: &'a Mutex<ImportProgress>,
     ) -> Result<Copier<'a>> {
         let state = State::open(dir)?;
-        let at = state.checkpoints().write()?;
+        let at = state.checkpoint()?;
         Ok(Copier {
             job,
             progress,
@@ -76,7 +76,7 @@ impl<'a> Copier<'a> {
         })
     }
 
-    pub fn push(&mut self, op: TargetCommand) -> Result<()> {
+    pub(crate) fn push(&mut self, op: TargetCommand) -> Result<()> {
         self.batch_bytes += op
             .args
             .iter()
@@ -90,25 +90,25 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    pub fn delete(&mut self, name: &Name) -> Result<()> {
+    pub(crate) fn delete(&mut self, name: &Name) -> Result<()> {
         self.push(TargetCommand::new(name, args!["DEL", name.key.clone()]))
     }
 
     /// Waits for the replies to all queued commands, and returns the target connection.
-    pub fn target(&mut self) -> Result<&mut ImportTarget<'a>> {
+    pub(crate) fn target(&mut self) -> Result<&mut ImportTarget<'a>> {
         self.dispatch()?;
         self.collect()?;
         Ok(&mut self.target)
     }
 
     /// Waits for all replies, and returns the keys marked since the last call as needing to be copied again.
-    pub fn flush(&mut self) -> Result<HashSet<Name>> {
+    pub(crate) fn flush(&mut self) -> Result<HashSet<Name>> {
         self.target()?;
         Ok(std::mem::take(&mut self.failed))
     }
 
     /// Waits for all replies, and removes the successfully written `names` from `table`. Returns whether all writes succeeded.
-    pub fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
+    pub(crate) fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
         let failed = self.flush()?;
         names
             .iter()
@@ -118,14 +118,14 @@ impl<'a> Copier<'a> {
     }
 
     /// Waits for all replies and saves the checkpoint.
-    pub fn save(&mut self) -> Result<()> {
+    pub(crate) fn save(&mut self) -> Result<()> {
         self.flush()?;
         self.progress.lock().at = self.at.clone();
         Ok(self.state.save(&self.at)?)
     }
 
     /// The error for writes that keep failing.
-    pub fn unavailable(&self) -> ImportError {
+    pub(crate) fn unavailable(&self) -> ImportError {
         ImportError::TargetUnavailable(self.trouble.clone())
     }
 

@@ -10,8 +10,8 @@ use super::error::{ImportError, Result};
 /// The file that identifies the import. It is locked while the import runs.
 const IDENTITY: &str = "redynamo-import.lock";
 
-pub struct StateDirectory {
-    pub path: PathBuf,
+pub(crate) struct StateDirectory {
+    pub(crate) path: PathBuf,
     lock: File,
     /// Whether the importer created or named the directory, and so may remove it.
     is_own: bool,
@@ -19,12 +19,12 @@ pub struct StateDirectory {
 
 /// The parameters that must match for an import to resume.
 #[derive(Default, PartialEq, Eq)]
-pub struct ImportIdentity {
-    pub cluster_id: String,
+pub(crate) struct ImportIdentity {
+    pub(crate) cluster_id: String,
     /// The source with its slots or file sizes, and the filter.
-    pub source: String,
+    pub(crate) source: String,
     /// Whether `--skip` was used. Changes to skipped keys are discarded, so a resumed run cannot replace those keys.
-    pub skips: bool,
+    pub(crate) skips: bool,
 }
 
 /// The state holds the source's data, so only its owner may read it.
@@ -33,7 +33,7 @@ fn create_private(path: &Path) -> io::Result<()> {
 }
 
 impl StateDirectory {
-    pub fn open(path: PathBuf, named_by_user: bool) -> Result<StateDirectory> {
+    pub(crate) fn open(path: PathBuf, named_by_user: bool) -> Result<StateDirectory> {
         let is_own = !named_by_user || !path.exists();
         create_private(&path)?;
         let lock = File::options()
@@ -50,7 +50,7 @@ impl StateDirectory {
     }
 
     /// The identity that the last run stored, if there was one.
-    pub fn identity(&self) -> io::Result<Option<ImportIdentity>> {
+    pub(crate) fn identity(&self) -> io::Result<Option<ImportIdentity>> {
         let mut text = String::new();
         (&self.lock).read_to_string(&mut text)?;
         let [cluster_id, skips, source] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else {
@@ -63,7 +63,7 @@ impl StateDirectory {
         }))
     }
 
-    pub fn set_identity(&self, identity: &ImportIdentity) -> io::Result<()> {
+    pub(crate) fn set_identity(&self, identity: &ImportIdentity) -> io::Result<()> {
         let text = format!(
             "{}\n{}\n{}",
             identity.cluster_id, identity.skips, identity.source
@@ -78,23 +78,23 @@ impl StateDirectory {
     }
 
     /// Creates and returns the state subdirectory for one source primary or file.
-    pub fn part(&self, number: usize) -> io::Result<PathBuf> {
+    pub(crate) fn part(&self, number: usize) -> io::Result<PathBuf> {
         let path = self.path_of(number);
         create_private(&path).map(|()| path)
     }
 
-    pub fn parts(&self) -> Vec<PathBuf> {
+    pub(crate) fn parts(&self) -> Vec<PathBuf> {
         (0..)
             .map(|number| self.path_of(number))
             .take_while(|path| path.exists())
             .collect()
     }
 
-    pub fn clear(&self) -> io::Result<()> {
+    pub(crate) fn clear(&self) -> io::Result<()> {
         self.parts().iter().rev().try_for_each(fs::remove_dir_all)
     }
 
-    pub fn remove(self) -> io::Result<()> {
+    pub(crate) fn remove(self) -> io::Result<()> {
         self.clear()?;
         fs::remove_file(self.path.join(IDENTITY))?;
         if self.is_own {

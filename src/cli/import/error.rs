@@ -38,5 +38,5 @@ pub enum ImportError {
     State(#[from] io::Error),
 }
 
-pub const RESHARDED: ImportError =
+pub(crate) const RESHARDED: ImportError =
     ImportError::CannotResume("slots have moved between the source's primaries");

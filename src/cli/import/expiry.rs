@@ -23,7 +23,7 @@ const FAR: u64 = 1 << 42;
 
 /// How a command changes the expiry of its key or hash fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub(crate) enum Effect {
     None,
     /// The command replaces both the value and the expiry time.
     Overwrites(u64),
@@ -84,7 +84,7 @@ fn put_back(reply: &Reply) -> Option<String> {
 
 impl Copier<'_> {
     /// Formats an expiry time for the target, postponing it during an AOF replay.
-    pub fn deadline(&self, at: u64) -> Bytes {
+    pub(crate) fn deadline(&self, at: u64) -> Bytes {
         let at = if self.postpones && at < FAR {
             at + POSTPONED_BY
         } else {
@@ -95,7 +95,7 @@ impl Copier<'_> {
 
     /// Rewrites a command's expiry as absolute milliseconds, and drops conditions, which a logged command has already met.
     /// Returns the effect on expiry, and whether the time is only an estimate.
-    pub fn normalize_expiry(&self, command: &mut Args) -> Option<(Effect, bool)> {
+    pub(crate) fn normalize_expiry(&self, command: &mut Args) -> Option<(Effect, bool)> {
         let (rewritten, effect, relative) = match (&command[0][..], &command[1..]) {
             (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),
             (b"SET", [key, value, options @ ..]) => {
@@ -174,7 +174,7 @@ impl Copier<'_> {
     }
 
     /// Restores the expiry times that were postponed during an AOF replay. Idempotent.
-    pub fn put_deadlines_back(&mut self) -> Result<()> {
+    pub(crate) fn put_deadlines_back(&mut self) -> Result<()> {
         for page in self.state.pages(Table::Notes, BATCH_OPS) {
             let mut expiring = Vec::new();
             for name in page? {

@@ -14,7 +14,7 @@ use super::wire::Commands;
 const REPLAYS: usize = 3;
 
 impl Copier<'_> {
-    pub fn load_file(&mut self, input: &Input) -> Result<()> {
+    pub(crate) fn load_file(&mut self, input: &Input) -> Result<()> {
         let has_snapshot = input.has_snapshot()?;
         self.take_stock(|_| true)?;
         let head = if has_snapshot {
@@ -50,7 +50,7 @@ impl Copier<'_> {
     }
 
     /// Writes the snapshot that ends at `head_end`, and the commands from there to `end`.
-    pub fn load_checked(&mut self, input: &Input, head_end: u64, end: u64) -> Result<()> {
+    pub(crate) fn load_checked(&mut self, input: &Input, head_end: u64, end: u64) -> Result<()> {
         self.postpones = end > head_end;
         if self.postpones {
             self.load_log(input, head_end, end)
@@ -60,7 +60,7 @@ impl Copier<'_> {
     }
 
     /// Finds the end of the last whole command or transaction.
-    pub fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
+    pub(crate) fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
         self.progress
             .lock()
             .begin(ImportStage::Checking, input.size);

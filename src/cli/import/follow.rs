@@ -35,7 +35,7 @@ enum End {
 }
 
 impl Copier<'_> {
-    pub fn follow(&mut self, mut primary: Primary) -> Result<()> {
+    pub(crate) fn follow(&mut self, mut primary: Primary) -> Result<()> {
         self.take_stock(|key| primary.serves(key))?;
         let (job, mut offered) = (self.job, None);
         loop {

@@ -7,22 +7,22 @@ use crate::base::num::parse_u64;
 use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Call, resolve};
 
-pub struct Footprint {
+pub(crate) struct Footprint {
     /// The database and name of each key that the command writes, followed by those that it only reads.
-    pub keys: Vec<(u64, Bytes)>,
+    pub(crate) keys: Vec<(u64, Bytes)>,
     /// The number of leading entries of `keys` that are written.
-    pub written: usize,
+    pub(crate) written: usize,
     /// The data type that the command writes; `None` if it accepts any type.
-    pub kind: Option<Kind>,
+    pub(crate) kind: Option<Kind>,
     /// The index of the destination database argument of `MOVE` or `COPY`. The destination is the first of `keys`.
-    pub db_argument: Option<usize>,
+    pub(crate) db_argument: Option<usize>,
     /// Whether the command may access undeclared keys, as a script or `SORT` with patterns does.
-    pub reads_undeclared_keys: bool,
+    pub(crate) reads_undeclared_keys: bool,
 }
 
 impl Footprint {
     /// Returns `None` for an unsupported command.
-    pub fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
+    pub(crate) fn of(db: u64, args: &[Bytes]) -> Option<Footprint> {
         let spec = resolve(args).ok()?;
         let named = spec
             .keys

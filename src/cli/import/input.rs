@@ -14,7 +14,7 @@ use super::wire::BUFFER;
 use crate::rdb;
 use crate::resp::inline;
 
-pub type Contents = BufReader<Box<dyn Read>>;
+pub(crate) type Contents = BufReader<Box<dyn Read>>;
 
 /// The length of the hexadecimal marker that ends a diskless transfer. `redis-cli --rdb -` leaves it in its output.
 const END_MARK_BYTES: usize = 40;
@@ -66,18 +66,18 @@ impl Part {
     }
 }
 
-pub struct Input {
+pub(crate) struct Input {
     /// The name shown in messages.
     name: String,
     parts: Vec<Part>,
-    pub size: u64,
+    pub(crate) size: u64,
     /// Changes whenever an input file is modified.
-    pub fingerprint: String,
+    pub(crate) fingerprint: String,
 }
 
 impl Input {
     /// Opens a file, a manifest, or a directory with one manifest.
-    pub fn open(path: &Path, name: String) -> Result<Input> {
+    pub(crate) fn open(path: &Path, name: String) -> Result<Input> {
         let mut input = Input {
             name,
             parts: Vec::new(),
@@ -104,27 +104,27 @@ impl Input {
         Ok(())
     }
 
-    pub fn is_in_last_part(&self, offset: u64) -> bool {
+    pub(crate) fn is_in_last_part(&self, offset: u64) -> bool {
         self.parts
             .last()
             .is_some_and(|part| offset >= self.size - part.size)
     }
 
-    pub fn unreadable(&self, why: impl Into<rdb::RdbError>) -> ImportError {
+    pub(crate) fn unreadable(&self, why: impl Into<rdb::RdbError>) -> ImportError {
         ImportError::Unreadable {
             what: self.name.clone(),
             why: why.into(),
         }
     }
 
-    pub fn unreadable_at(&self, offset: u64, why: rdb::RdbError) -> ImportError {
+    pub(crate) fn unreadable_at(&self, offset: u64, why: rdb::RdbError) -> ImportError {
         ImportError::Unreadable {
             what: format!("{} beyond byte {offset}", self.name),
             why,
         }
     }
 
-    pub fn read_from(&self, mut offset: u64) -> Result<Contents> {
+    pub(crate) fn read_from(&self, mut offset: u64) -> Result<Contents> {
         let mut all: Box<dyn Read> = Box::new(io::empty());
         for part in &self.parts {
             let skipped = offset.min(part.size);
@@ -138,7 +138,7 @@ impl Input {
     }
 
     /// Returns whether the input begins with an RDB snapshot rather than commands.
-    pub fn has_snapshot(&self) -> Result<bool> {
+    pub(crate) fn has_snapshot(&self) -> Result<bool> {
         match self
             .read_from(0)?
             .fill_buf()
@@ -163,7 +163,7 @@ impl Input {
     }
 
     /// Whether only the end mark of a diskless transfer follows `offset`.
-    pub fn has_end_mark_at(&self, offset: u64) -> Result<bool> {
+    pub(crate) fn has_end_mark_at(&self, offset: u64) -> Result<bool> {
         if self.size.saturating_sub(offset) != END_MARK_BYTES as u64 {
             return Ok(false);
         }
@@ -174,7 +174,7 @@ impl Input {
         Ok(mark.iter().all(u8::is_ascii_hexdigit))
     }
 
-    pub fn snapshot(&self) -> Result<rdb::SnapshotReader<Contents>> {
+    pub(crate) fn snapshot(&self) -> Result<rdb::SnapshotReader<Contents>> {
         rdb::SnapshotReader::open(self.read_from(0)?).map_err(|why| self.unreadable(why))
     }
 }

@@ -14,20 +14,20 @@ use crate::cli::survey::Entrance;
 use crate::runtime::first_load::OwnNode;
 
 /// The pause between two attempts.
-pub const PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const PAUSE: Duration = Duration::from_millis(200);
 
 pub struct Job {
     pub options: Import,
     /// The target node given on the command line.
-    pub entrance: Entrance,
+    pub(crate) entrance: Entrance,
     /// The in-process target, used instead of `entrance` when a node imports at startup.
-    pub own_node: Option<OwnNode>,
+    pub(crate) own_node: Option<OwnNode>,
     pub facts: TargetFacts,
-    pub bar: ProgressBar,
+    pub(crate) bar: ProgressBar,
     /// Set to apply the source's changes so far and then exit.
-    pub finishing: AtomicBool,
+    pub(crate) finishing: AtomicBool,
     /// Set to exit as soon as possible.
-    pub aborting: AtomicBool,
+    pub(crate) aborting: AtomicBool,
 }
 
 impl Job {
@@ -37,11 +37,11 @@ impl Job {
     }
 
     /// Whether the import has a target; a dry run needs none.
-    pub fn has_target(&self) -> bool {
+    pub(crate) fn has_target(&self) -> bool {
         !self.facts.cluster_id.is_empty()
     }
 
-    pub fn check_abort(&self) -> Result<()> {
+    pub(crate) fn check_abort(&self) -> Result<()> {
         if self.aborting.load(Ordering::Relaxed) {
             Err(ImportError::Interrupted)
         } else {
@@ -50,7 +50,7 @@ impl Job {
     }
 
     /// Retries `attempt` while the source or target is unavailable, up to the `--retry` timeout.
-    pub fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
         let mut since = None;
         loop {
             match attempt() {
@@ -76,6 +76,6 @@ impl Job {
 }
 
 /// Returns the current time in Unix milliseconds.
-pub fn now() -> u64 {
+pub(crate) fn now() -> u64 {
     jiff::Timestamp::now().as_millisecond().max(0) as u64
 }

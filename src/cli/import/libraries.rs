@@ -13,9 +13,9 @@ use crate::rdb::{DumpPayload, read_string};
 use crate::resp::Reply;
 
 /// The reserved database number under which the import state records function libraries.
-pub const LIBRARIES: u8 = Db::OWN.0;
+pub(crate) const LIBRARIES: u8 = Db::OWN.0;
 
-pub fn library(name: &[u8]) -> Name {
+pub(crate) fn library(name: &[u8]) -> Name {
     Name {
         db: LIBRARIES,
         key: Bytes::copy_from_slice(&name[..name.len().min(MAX_KEY_BYTES)]),
@@ -23,14 +23,14 @@ pub fn library(name: &[u8]) -> Name {
 }
 
 /// Returns the library name from the `#!lua name=...` header of `code`.
-pub fn library_of(code: &[u8]) -> Name {
+pub(crate) fn library_of(code: &[u8]) -> Name {
     let mut words = code.split(|byte| byte.is_ascii_whitespace() || b"=\"'".contains(byte));
     words.find(|word| word.eq_ignore_ascii_case(b"name"));
     library(words.find(|word| !word.is_empty()).unwrap_or_default())
 }
 
 impl Copier<'_> {
-    pub fn load_library(&mut self, code: Bytes) -> Result<()> {
+    pub(crate) fn load_library(&mut self, code: Bytes) -> Result<()> {
         let name = library_of(&code);
         if !self.copies_libraries || self.claim(&name)? == KeyClaim::Denied {
             return Ok(());
@@ -45,7 +45,7 @@ impl Copier<'_> {
         }
     }
 
-    pub fn delete_libraries(&mut self) -> Result<()> {
+    pub(crate) fn delete_libraries(&mut self) -> Result<()> {
         self.state
             .names(Table::Libraries)
             .try_for_each(|name| self.delete_library(&name?))
@@ -60,7 +60,7 @@ impl Copier<'_> {
     }
 
     /// Applies a `FUNCTION` command of the source.
-    pub fn change_libraries(&mut self, subcommand: &[u8], rest: &[Bytes]) -> Result<()> {
+    pub(crate) fn change_libraries(&mut self, subcommand: &[u8], rest: &[Bytes]) -> Result<()> {
         match (&subcommand.to_ascii_uppercase()[..], rest) {
             (b"LOAD", [.., code]) => return self.load_library(code.clone()),
             (b"DELETE", [name]) => return self.delete_library(&library(name)),
@@ -84,7 +84,7 @@ impl Copier<'_> {
     }
 
     /// Runs an idempotent command after all queued writes. Returns `None` in a dry run.
-    pub fn run_keyless(&mut self, command: Args) -> Result<Option<Reply>> {
+    pub(crate) fn run_keyless(&mut self, command: Args) -> Result<Option<Reply>> {
         if self.job.options.dry_run {
             Ok(None)
         } else {

@@ -19,19 +19,19 @@ use crate::resp::Reply;
 const ACK_EVERY: Duration = Duration::from_millis(100);
 
 /// A connection on which `PSYNC` has been answered.
-pub struct Link {
+pub(crate) struct Link {
     primary: Primary,
     connection: Connection,
     /// The source's replication id.
-    pub history: String,
+    pub(crate) history: String,
     /// The offset of the snapshot that follows; none if the stream continues.
-    pub snapshot_at: Option<u64>,
+    pub(crate) snapshot_at: Option<u64>,
 }
 
 impl Link {
     /// Requests the changes after offset `received`, or a snapshot. `history` is the replication id, empty on the first
     /// connection.
-    pub fn open(
+    pub(crate) fn open(
         job: &Job,
         primary: &mut Primary,
         history: &str,
@@ -108,7 +108,7 @@ impl Link {
     }
 
     /// Downloads the snapshot, which is either length-prefixed or terminated by an EOF marker.
-    pub fn download(
+    pub(crate) fn download(
         &mut self,
         job: &Job,
         path: &Path,
@@ -155,7 +155,7 @@ impl Link {
 
     /// Receives changes into the spool until it is closed, reconnecting as needed. Returns a new link if the source requires a
     /// full resynchronization.
-    pub fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
+    pub(crate) fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
         loop {
             match self.receive_until_break(spool) {
                 Err(error @ ImportError::SourceUnavailable { .. }) => {

@@ -7,7 +7,7 @@ use super::wire::{Args, args};
 use crate::commands::stream::automatic_name;
 
 /// Converts a logged `XADD` or `XTRIM` into equivalent commands that a client may send.
-pub fn as_client_commands(command: Args) -> Vec<Args> {
+pub(crate) fn as_client_commands(command: Args) -> Vec<Args> {
     let Some(([verb, key], mut rest)) = command.split_first_chunk() else {
         return vec![command];
     };

@@ -55,7 +55,7 @@ use self::directory::{ImportIdentity, StateDirectory};
 use self::error::{ImportError, Result};
 use self::input::Input;
 use self::job::Job;
-pub use self::options::{Import, subcommand};
+pub(crate) use self::options::{Import, subcommand};
 use self::options::{Origin, Policy};
 use self::progress::{Display, ImportProgress, ImportStage, NODE_AWAY};
 use self::source::Primary;

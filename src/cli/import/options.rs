@@ -39,7 +39,7 @@ An interrupted import continues when the same command is run again. --port and -
 const RETRY: Duration = Duration::from_secs(30);
 
 /// Returns the clap definition of `redynamo import`.
-pub fn subcommand() -> Command {
+pub(crate) fn subcommand() -> Command {
     Command::new("import")
         .about("Copy a running Redis, Valkey or Redis Cluster and follow its changes, or load an RDB or AOF file")
         .override_usage("redynamo import SOURCE [OPTIONS] [--port 6379] [--bind ADDRESS]")
@@ -79,17 +79,17 @@ pub(super) enum Policy {
 #[derive(Debug, Default)]
 pub(super) struct Filter {
     only_db: Option<u64>,
-    pub moved: Vec<(u64, u64)>,
+    pub(crate) moved: Vec<(u64, u64)>,
     patterns: Vec<String>,
-    pub kinds: Vec<Kind>,
+    pub(crate) kinds: Vec<Kind>,
 }
 
 impl Filter {
-    pub fn takes_db(&self, db: u64) -> bool {
+    pub(crate) fn takes_db(&self, db: u64) -> bool {
         self.only_db.is_none_or(|only| only == db)
     }
 
-    pub fn takes_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn takes_key(&self, key: &[u8]) -> bool {
         self.patterns.is_empty()
             || self
                 .patterns
@@ -97,12 +97,12 @@ impl Filter {
                 .any(|pattern| glob::matches(pattern.as_bytes(), key))
     }
 
-    pub fn takes_kind(&self, kind: Kind) -> bool {
+    pub(crate) fn takes_kind(&self, kind: Kind) -> bool {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 
     /// Maps a source database to its target. Returns `None` if another database maps there, since databases are never merged.
-    pub fn target_db(&self, db: u64) -> Option<u64> {
+    pub(crate) fn target_db(&self, db: u64) -> Option<u64> {
         let target = self
             .moved
             .iter()
@@ -111,7 +111,7 @@ impl Filter {
         (self.source_db(target) == db).then_some(target)
     }
 
-    pub fn source_db(&self, db: u64) -> u64 {
+    pub(crate) fn source_db(&self, db: u64) -> u64 {
         self.moved
             .iter()
             .find(|(_, to)| *to == db)

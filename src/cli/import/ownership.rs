@@ -15,11 +15,11 @@ use crate::cli::client::{field, items};
 use crate::resp::Reply;
 
 /// The reason reported for a key omitted by `--skip`. This text is stored in the import state.
-pub const KEPT: &str = "already in the target, and kept";
+pub(crate) const KEPT: &str = "already in the target, and kept";
 
 /// Whether an imported key conflicts with a key that the target already had.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum KeyClaim {
+pub(crate) enum KeyClaim {
     Free,
     Replaces,
     /// The target's existing key is kept.
@@ -36,7 +36,7 @@ pub fn show(db: u64, key: &[u8]) -> String {
 
 impl Copier<'_> {
     /// Records, before the first write, the target's existing keys that could conflict with this source.
-    pub fn take_stock(&mut self, is_of_source: impl Fn(&[u8]) -> bool) -> Result<()> {
+    pub(crate) fn take_stock(&mut self, is_of_source: impl Fn(&[u8]) -> bool) -> Result<()> {
         if self.at.phase != Phase::New || !self.job.has_target() {
             return Ok(());
         }
@@ -65,7 +65,7 @@ impl Copier<'_> {
     }
 
     /// Maps a source database to its target. Returns `None` if it is filtered out or has no valid target.
-    pub fn place_db(&self, db: u64) -> Option<u8> {
+    pub(crate) fn place_db(&self, db: u64) -> Option<u8> {
         let filter = &self.job.options.filter;
         filter
             .target_db(db)
@@ -76,7 +76,7 @@ impl Copier<'_> {
 
     /// Maps a source key to its target. Returns `None` if the key is filtered out, or cannot be stored and is recorded as
     /// omitted.
-    pub fn place(&self, db: u64, key: &Bytes) -> Result<Option<Name>> {
+    pub(crate) fn place(&self, db: u64, key: &Bytes) -> Result<Option<Name>> {
         let filter = &self.job.options.filter;
         if !filter.takes_db(db) || !filter.takes_key(key) {
             return Ok(None);
@@ -103,12 +103,12 @@ impl Copier<'_> {
     }
 
     /// Returns whether the target had the key before the import, and it has not been replaced.
-    pub fn is_existing(&self, name: &Name) -> Result<bool> {
+    pub(crate) fn is_existing(&self, name: &Name) -> Result<bool> {
         Ok(self.has_existing && self.state.has(Table::Existing, name)?)
     }
 
     /// Applies the conflict policy to a key that is about to be written.
-    pub fn claim(&mut self, name: &Name) -> Result<KeyClaim> {
+    pub(crate) fn claim(&mut self, name: &Name) -> Result<KeyClaim> {
         if !self.is_existing(name)? {
             return Ok(KeyClaim::Free);
         }
@@ -146,12 +146,12 @@ impl Copier<'_> {
         }
     }
 
-    pub fn omit(&self, reason: &str, name: &Name) -> Result<()> {
+    pub(crate) fn omit(&self, reason: &str, name: &Name) -> Result<()> {
         Ok(self.state.omit(reason, &self.show(name))?)
     }
 
     /// Deletes the imported keys of one database or of all, except those copied at `offset` or later.
-    pub fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
+    pub(crate) fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
         self.flush()?;
         let tables = [Table::Notes, Table::Stale].map(|table| self.state.pages(table, BATCH_OPS));
         for page in self.state.ledger().chain(tables.into_iter().flatten()) {
@@ -186,7 +186,7 @@ impl Copier<'_> {
     }
 
     /// Deletes everything that the import has written, so that it can begin again.
-    pub fn start_over(&mut self) -> Result<()> {
+    pub(crate) fn start_over(&mut self) -> Result<()> {
         if self.at.phase == Phase::New {
             return Ok(());
         }

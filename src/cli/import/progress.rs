@@ -14,7 +14,7 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 
 const CAUGHT_UP: &str = "Caught up. To switch: stop writing to the source, press Ctrl-C here, wait for \
                          \"Safe to switch\", then point your clients at redynamo.";
-pub const NODE_AWAY: &str = "A target node is down and may hold writes that would count twice when it returns. Before you \
+pub(crate) const NODE_AWAY: &str = "A target node is down and may hold writes that would count twice when it returns. Before you \
                              switch, bring it back and let this import run (again), or remove it with 'redynamo remove'.";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,15 +31,15 @@ pub enum ImportStage {
 /// The progress of one source primary or file.
 #[derive(Clone, Default)]
 pub struct ImportProgress {
-    pub stage: ImportStage,
+    pub(crate) stage: ImportStage,
     /// The bytes processed in this stage. `total` is 0 if unknown.
     pub done: u64,
     total: u64,
     /// The checkpoint that was saved last.
     pub at: Checkpoint,
-    pub spool: Option<Arc<Spool>>,
+    pub(crate) spool: Option<Arc<Spool>>,
     /// Whether keys with an unknown write outcome are waiting for a target node to come back up.
-    pub has_suspects: bool,
+    pub(crate) has_suspects: bool,
 }
 
 impl ImportProgress {
@@ -72,7 +72,7 @@ impl StageTally {
 pub struct Display<'a> {
     job: &'a Job,
     /// The stage of the slowest primary.
-    pub stage: ImportStage,
+    pub(crate) stage: ImportStage,
     tally: StageTally,
     has_suspects: bool,
     printed: (String, Instant),

@@ -31,7 +31,7 @@ struct Fetched<'a> {
 impl Copier<'_> {
     /// Marks keys with an unknown write outcome to be copied again. It first reads them from all replicas, so that the new copy
     /// supersedes the uncertain write.
-    pub fn review_suspects(&mut self) -> Result<()> {
+    pub(crate) fn review_suspects(&mut self) -> Result<()> {
         if self.state.is_empty(Table::Suspect)? {
             return Ok(());
         }
@@ -63,7 +63,7 @@ impl Copier<'_> {
     }
 
     /// Copies stale keys again, and corrects inexact expiry times and consumer group counters.
-    pub fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
+    pub(crate) fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
         let with_expiry = primary.is_before_7();
         // On a server without streams, XINFO would abort the transaction. TYPE is a harmless substitute.
         let groups = if primary.has_streams() {

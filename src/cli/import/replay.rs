@@ -27,7 +27,7 @@ use crate::rdb;
 type NotedKeys = SmallVec<[(Name, Note); 1]>;
 
 /// Reads the next batch of commands that begin before `end`, each with its end offset.
-pub fn read_batch(
+pub(crate) fn read_batch(
     commands: &mut Commands<impl BufRead>,
     end: u64,
 ) -> Result<Vec<(Args, u64)>, rdb::RdbError> {
@@ -40,7 +40,11 @@ pub fn read_batch(
 
 impl Copier<'_> {
     /// Applies a batch and moves the checkpoint past it. `primary` is none for a file.
-    pub fn apply(&mut self, batch: Vec<(Args, u64)>, primary: Option<&mut Primary>) -> Result<()> {
+    pub(crate) fn apply(
+        &mut self,
+        batch: Vec<(Args, u64)>,
+        primary: Option<&mut Primary>,
+    ) -> Result<()> {
         let Some(&(_, end)) = batch.last() else {
             return Ok(());
         };

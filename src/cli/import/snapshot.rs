@@ -21,15 +21,15 @@ const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
 
 /// The result of validating an input file.
 #[derive(Default)]
-pub struct Checked {
+pub(crate) struct Checked {
     /// The end offset of the snapshot, or of its last complete record.
-    pub end: u64,
+    pub(crate) end: u64,
     /// The error to report if the input is truncated.
-    pub flaw: Option<ImportError>,
+    pub(crate) flaw: Option<ImportError>,
 }
 
 impl Copier<'_> {
-    pub fn check_snapshot(&mut self, input: &Input) -> Result<Checked> {
+    pub(crate) fn check_snapshot(&mut self, input: &Input) -> Result<Checked> {
         self.progress
             .lock()
             .begin(ImportStage::Checking, input.size);
@@ -83,7 +83,7 @@ impl Copier<'_> {
     }
 
     /// Writes the records from the checkpoint up to `end`.
-    pub fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
+    pub(crate) fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
         self.progress.lock().begin(ImportStage::Copying, end);
         let mut saved = Instant::now();
         each_record(input, end, |start, record, reader| {
@@ -124,7 +124,7 @@ impl Copier<'_> {
     }
 
     /// Writes the stale keys again from the snapshot.
-    pub fn reload_stale(&mut self, input: &Input, end: u64) -> Result<()> {
+    pub(crate) fn reload_stale(&mut self, input: &Input, end: u64) -> Result<()> {
         if self.state.is_empty(Table::Stale)? {
             return Ok(());
         }

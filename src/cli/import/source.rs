@@ -15,10 +15,10 @@ use crate::ring::Slot;
 type Slots = Vec<RangeInclusive<i64>>;
 
 /// A single server, or the primary that currently serves some slots of a cluster.
-pub struct Primary {
-    pub entrance: Entrance,
+pub(crate) struct Primary {
+    pub(crate) entrance: Entrance,
     /// Empty for a single server.
-    pub slots: Slots,
+    pub(crate) slots: Slots,
     /// The server's major version, if it reports one.
     major: Option<u32>,
     /// The addresses of all nodes of its cluster.
@@ -29,7 +29,7 @@ pub struct Primary {
 
 impl Primary {
     /// The server itself, or all primaries of its cluster in the order of their slots.
-    pub fn discover(entrance: &Entrance) -> Result<Vec<Primary>> {
+    pub(crate) fn discover(entrance: &Entrance) -> Result<Vec<Primary>> {
         let mut first = Primary {
             entrance: entrance.clone(),
             slots: Vec::new(),
@@ -48,7 +48,7 @@ impl Primary {
     }
 
     /// Returns a copy of this handle that opens a separate connection to `address`.
-    pub fn at(&self, address: &str) -> Primary {
+    pub(crate) fn at(&self, address: &str) -> Primary {
         Primary {
             entrance: Entrance {
                 address: address.to_owned(),
@@ -109,25 +109,25 @@ impl Primary {
     }
 
     /// Whether it is older than Redis 7: it has no `PEXPIRETIME`, and sends relative expiries to its replicas.
-    pub fn is_before_7(&self) -> bool {
+    pub(crate) fn is_before_7(&self) -> bool {
         self.major.is_some_and(|major| major < 7)
     }
 
-    pub fn has_streams(&self) -> bool {
+    pub(crate) fn has_streams(&self) -> bool {
         self.major.is_none_or(|major| major >= 5)
     }
 
-    pub fn is_clustered(&self) -> bool {
+    pub(crate) fn is_clustered(&self) -> bool {
         !self.slots.is_empty()
     }
 
-    pub fn serves(&self, key: &[u8]) -> bool {
+    pub(crate) fn serves(&self, key: &[u8]) -> bool {
         let slot = Slot::of(key).number().into();
         !self.is_clustered() || self.slots.iter().any(|range| range.contains(&slot))
     }
 
     /// Finds the current primary of these slots, following a failover. Fails if the source was resharded.
-    pub fn locate(&mut self) -> Result<()> {
+    pub(crate) fn locate(&mut self) -> Result<()> {
         if !self.is_clustered() {
             return Ok(());
         }
@@ -147,21 +147,21 @@ impl Primary {
         Ok(())
     }
 
-    pub fn unavailable(&self, why: impl Into<String>) -> ImportError {
+    pub(crate) fn unavailable(&self, why: impl Into<String>) -> ImportError {
         ImportError::SourceUnavailable {
             address: self.entrance.address.clone(),
             why: why.into(),
         }
     }
 
-    pub fn refuses(&self, why: impl Into<String>) -> ImportError {
+    pub(crate) fn refuses(&self, why: impl Into<String>) -> ImportError {
         ImportError::SourceRefuses {
             address: self.entrance.address.clone(),
             why: why.into(),
         }
     }
 
-    pub fn broken(&self, error: io::Error) -> ImportError {
+    pub(crate) fn broken(&self, error: io::Error) -> ImportError {
         if error.kind() == ErrorKind::PermissionDenied {
             self.refuses(error.to_string())
         } else {
@@ -170,7 +170,7 @@ impl Primary {
     }
 
     /// Converts an error reply into a transient or permanent import error.
-    pub fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
+    pub(crate) fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
         match reply.map_err(|error| self.broken(error))? {
             Reply::Error(why)
                 if matches!(
@@ -185,12 +185,12 @@ impl Primary {
         }
     }
 
-    pub fn connect(&self) -> Result<Connection> {
+    pub(crate) fn connect(&self) -> Result<Connection> {
         log_in(&self.entrance).map_err(|error| self.broken(error))
     }
 
     /// Runs `work` on a connection. An error closes the connection, since replies may be outstanding.
-    pub fn talk<T>(
+    pub(crate) fn talk<T>(
         &mut self,
         work: impl FnOnce(&Primary, &mut Connection) -> Result<T>,
     ) -> Result<T> {
@@ -205,12 +205,12 @@ impl Primary {
     }
 
     /// Returns the source's current replication offset.
-    pub fn offset(&mut self, history: &str) -> Result<u64> {
+    pub(crate) fn offset(&mut self, history: &str) -> Result<u64> {
         let info = text(&self.ask(&args!["INFO", "replication"])?);
         self.offset_in(&info, history)
     }
 
-    pub fn offset_in(&self, info: &str, history: &str) -> Result<u64> {
+    pub(crate) fn offset_in(&self, info: &str, history: &str) -> Result<u64> {
         // After a restart or a failover, the same offset may stand for other changes.
         if info_field(info, "master_replid").is_some_and(|id| id != history) {
             return Err(self.unavailable("its replication id has changed"));
@@ -220,7 +220,7 @@ impl Primary {
     }
 
     /// Looks up the keys of an unsupported command with `COMMAND GETKEYS` on the source.
-    pub fn keys_of(&mut self, command: &Args) -> Result<Args> {
+    pub(crate) fn keys_of(&mut self, command: &Args) -> Result<Args> {
         self.talk(|primary, connection| {
             match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {
                 Ok(Reply::Error(why)) if ErrorCode::of_text(&why) == ErrorCode::Generic => {

@@ -16,7 +16,7 @@ const SEGMENT: u64 = 16 << 20;
 /// The resolution at which replication lag is measured.
 const TICK: Duration = Duration::from_millis(100);
 
-pub struct Spool {
+pub(crate) struct Spool {
     dir: PathBuf,
     marks: Mutex<Marks>,
     changed: Condvar,
@@ -34,7 +34,7 @@ struct Marks {
 
 impl Spool {
     /// Opens the spool, keeping the bytes that an earlier run received after offset `applied`.
-    pub fn open(dir: PathBuf, applied: u64) -> io::Result<Spool> {
+    pub(crate) fn open(dir: PathBuf, applied: u64) -> io::Result<Spool> {
         fs::create_dir_all(&dir)?;
         let mut received = applied;
         while let Ok(file) = fs::metadata(dir.join((received / SEGMENT).to_string()))
@@ -60,31 +60,31 @@ impl Spool {
     }
 
     /// Creates an empty spool that starts at `offset`.
-    pub fn create(dir: PathBuf, offset: u64) -> io::Result<Spool> {
+    pub(crate) fn create(dir: PathBuf, offset: u64) -> io::Result<Spool> {
         if dir.exists() {
             fs::remove_dir_all(&dir)?;
         }
         Spool::open(dir, offset)
     }
 
-    pub fn history(&self) -> String {
+    pub(crate) fn history(&self) -> String {
         self.marks.lock().history.clone()
     }
 
-    pub fn set_history(&self, history: &str) {
+    pub(crate) fn set_history(&self, history: &str) {
         history.clone_into(&mut self.marks.lock().history);
     }
 
-    pub fn received(&self) -> u64 {
+    pub(crate) fn received(&self) -> u64 {
         self.marks.lock().received
     }
 
-    pub fn applied(&self) -> u64 {
+    pub(crate) fn applied(&self) -> u64 {
         self.marks.lock().applied
     }
 
     /// Returns the number of unapplied bytes and the age of the oldest.
-    pub fn lag(&self) -> (u64, Duration) {
+    pub(crate) fn lag(&self) -> (u64, Duration) {
         let marks = self.marks.lock();
         (
             marks.received - marks.applied,
@@ -96,7 +96,7 @@ impl Spool {
     }
 
     /// Records the applied offset, and deletes the segment files before it.
-    pub fn release(&self, applied: u64) -> io::Result<()> {
+    pub(crate) fn release(&self, applied: u64) -> io::Result<()> {
         let mut marks = self.marks.lock();
         let passed = marks.arrivals.partition_point(|(end, _)| *end <= applied);
         marks.arrivals.drain(..passed);
@@ -106,17 +106,17 @@ impl Spool {
     }
 
     /// Marks the spool closed and wakes waiting threads.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.marks.lock().closed = true;
         self.changed.notify_all();
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.marks.lock().closed
     }
 
     /// Waits until the stream has been received up to `offset`. Returns false on timeout or close.
-    pub fn wait_for(&self, offset: u64, timeout: Duration) -> bool {
+    pub(crate) fn wait_for(&self, offset: u64, timeout: Duration) -> bool {
         let mut marks = self.marks.lock();
         self.changed.wait_while_for(
             &mut marks,
@@ -126,7 +126,7 @@ impl Spool {
         marks.received >= offset
     }
 
-    pub fn writer(&self) -> SpoolCursor<'_> {
+    pub(crate) fn writer(&self) -> SpoolCursor<'_> {
         SpoolCursor {
             spool: self,
             offset: self.received(),
@@ -134,7 +134,7 @@ impl Spool {
         }
     }
 
-    pub fn reader(&self) -> SpoolCursor<'_> {
+    pub(crate) fn reader(&self) -> SpoolCursor<'_> {
         SpoolCursor {
             spool: self,
             offset: self.applied(),
@@ -144,7 +144,7 @@ impl Spool {
 }
 
 /// A position in the spool. Reads block until data arrives or the spool is closed.
-pub struct SpoolCursor<'a> {
+pub(crate) struct SpoolCursor<'a> {
     spool: &'a Spool,
     offset: u64,
     file: Option<File>,
@@ -177,7 +177,7 @@ impl SpoolCursor<'_> {
     }
 
     /// Appends some of `bytes`, and returns how many.
-    pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.advance(bytes.len() as u64, |file, at, count| {
             file.write_all_at(&bytes[..count], at)
         })?;

@@ -10,7 +10,7 @@ use crate::rdb::StreamId;
 use crate::storage::map::DiskMap;
 
 /// A deadline or offset that is never reached.
-pub const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 /// The maximum bytes of per-key state buffered until the next checkpoint.
 const DEFERRED_BYTES: usize = 4 << 20;
 
@@ -48,13 +48,13 @@ pub enum Table {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
     /// The key does not expire in the target before this time.
-    pub deadline: u64,
+    pub(crate) deadline: u64,
     /// No hash field of the key expires before this time.
-    pub field_deadline: u64,
+    pub(crate) field_deadline: u64,
     /// The target's copy already has all changes up to this offset.
-    pub copied_at: u64,
+    pub(crate) copied_at: u64,
     /// Up to this replication offset, the key's expiry and consumer group counters may differ from the source's.
-    pub inexact_until: u64,
+    pub(crate) inexact_until: u64,
 }
 
 impl Note {
@@ -95,17 +95,17 @@ pub enum Phase {
 pub struct Checkpoint {
     pub phase: Phase,
     /// The snapshot's records that begin before this byte are in the target.
-    pub position: u64,
+    pub(crate) position: u64,
     /// The commands up to this offset are in the target.
-    pub applied: u64,
+    pub(crate) applied: u64,
     /// The commands between `applied` and this offset may or may not have reached the target.
     pub sent: u64,
     /// The source's database that is selected at `applied`.
     pub db: u64,
     pub keys: u64,
-    pub expired: u64,
+    pub(crate) expired: u64,
     pub changes: u64,
-    pub recopied: u64,
+    pub(crate) recopied: u64,
     /// The source's replication id.
     pub history: String,
 }
@@ -150,7 +150,7 @@ impl State {
         })
     }
 
-    pub fn checkpoint(&self) -> io::Result<Checkpoint> {
+    pub(crate) fn checkpoint(&self) -> io::Result<Checkpoint> {
         let Some(mut bytes) = self.map.get(&[Table::Checkpoint as u8])? else {
             return Ok(Checkpoint::default());
         };
@@ -250,7 +250,7 @@ impl State {
     }
 
     /// Iterates over the keys currently in `table`, in batches of `size`.
-    pub fn pages(
+    pub(crate) fn pages(
         &self,
         table: Table,
         size: usize,
@@ -286,12 +286,12 @@ impl State {
         }))
     }
 
-    pub fn set_note(&self, name: &Name, note: Note) -> io::Result<()> {
+    pub(crate) fn set_note(&self, name: &Name, note: Note) -> io::Result<()> {
         self.map.put(&row(Table::Notes, name), &note.pack())
     }
 
     /// Buffers a key's note for a cheaper bulk write by the next [`State::save`]. Until then, the note must not be read or set.
-    pub fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
+    pub(crate) fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
         let (key, value) = (row(Table::Notes, name), note.pack());
         self.deferred_bytes += key.len() + value.len();
         self.deferred.push((key, value));
@@ -313,7 +313,7 @@ impl State {
         self.unlisted.put_slice(&name.key);
     }
 
-    pub fn ledger(&self) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
+    pub(crate) fn ledger(&self) -> impl Iterator<Item = io::Result<Vec<Name>>> + use<> {
         self.rows(Table::Ledger).map(|row| {
             let (mut bytes, mut names) = (row?.1, Vec::new());
             while let Ok(db) = bytes.try_get_u8() {
@@ -327,7 +327,7 @@ impl State {
         })
     }
 
-    pub fn set_pending(&self, position: u64, ids: &[StreamId]) -> io::Result<()> {
+    pub(crate) fn set_pending(&self, position: u64, ids: &[StreamId]) -> io::Result<()> {
         self.map.put(
             &numbered_row(Table::Pending, position.into()),
             &pack(ids.iter().flat_map(|id| [id.ms, id.seq])),
@@ -345,7 +345,7 @@ impl State {
     }
 
     /// Records that `subject`, or a part of it, was left out.
-    pub fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
+    pub(crate) fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
         let mut row = [
             &[Table::Omitted as u8],
             reason.as_bytes(),
@@ -360,7 +360,7 @@ impl State {
     }
 
     /// Iterates over the omitted items as sorted (reason, subject) pairs.
-    pub fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
+    pub(crate) fn omitted(&self) -> impl Iterator<Item = io::Result<(String, String)>> + use<> {
         self.rows(Table::Omitted).map(|row| {
             let key = row?.0;
             let text = String::from_utf8_lossy(

@@ -17,7 +17,7 @@ const EXAMPLE_LENGTH: usize = 80;
 
 /// The kind of data that an import has omitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum LeftOut {
+pub(crate) enum LeftOut {
     Nothing,
     /// Only keys that already existed in the target, as `--skip` requested.
     Skipped,
@@ -25,7 +25,7 @@ pub enum LeftOut {
     Data,
 }
 
-pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<LeftOut> {
+pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<LeftOut> {
     let sum = |of: fn(&Checkpoint) -> u64| {
         copiers
             .iter()

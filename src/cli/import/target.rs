@@ -24,9 +24,9 @@ const ROUTES_LAST: Duration = Duration::from_secs(10);
 
 /// The target's identity and limits, read before the import begins.
 pub struct TargetFacts {
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
     pub databases: u64,
-    pub longest_value: u64,
+    pub(crate) longest_value: u64,
     partitions: Option<Partitions>,
 }
 
@@ -74,7 +74,7 @@ impl TargetFacts {
 
 /// Why a command did not succeed.
 #[derive(Clone)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The command was rejected, and a retry would fail too.
     Rejected(String),
     /// A transient failure. The command may or may not have been applied.
@@ -134,7 +134,7 @@ fn open(entrance: &Entrance, own: Option<&OwnNode>) -> Result<Connection, Failur
     Ok(node)
 }
 
-pub struct ImportTarget<'a> {
+pub(crate) struct ImportTarget<'a> {
     job: &'a Job,
     /// The last known members of the target cluster.
     members: Vec<Entrance>,
@@ -146,13 +146,13 @@ pub struct ImportTarget<'a> {
 }
 
 /// A batch whose replies have not been read.
-pub struct Sent {
-    pub ops: Vec<TargetCommand>,
+pub(crate) struct Sent {
+    pub(crate) ops: Vec<TargetCommand>,
     lanes: Vec<(Vec<Unit>, io::Result<()>)>,
 }
 
 impl<'a> ImportTarget<'a> {
-    pub fn new(job: &'a Job) -> ImportTarget<'a> {
+    pub(crate) fn new(job: &'a Job) -> ImportTarget<'a> {
         ImportTarget {
             job,
             members: Vec::new(),
@@ -240,7 +240,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// Sends a batch. Its replies must be collected before anything else is done with the target.
-    pub fn send(&mut self, ops: Vec<TargetCommand>) -> Result<Sent> {
+    pub(crate) fn send(&mut self, ops: Vec<TargetCommand>) -> Result<Sent> {
         self.job.retry(|| self.connect())?;
         let planned = schedule(&ops, self.lanes.len(), |name| {
             let partition = self
@@ -263,7 +263,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// Reads the replies to a batch, and returns the failure, if any, of each command.
-    pub fn collect(&mut self, sent: &Sent) -> Vec<Option<Failure>> {
+    pub(crate) fn collect(&mut self, sent: &Sent) -> Vec<Option<Failure>> {
         let mut failures = vec![None; sent.ops.len()];
         for (lane, (order, written)) in self.lanes.iter_mut().zip(&sent.lanes) {
             let mut broken = written.as_ref().err().map(describe);
@@ -303,7 +303,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// Sends idempotent commands, retrying on transient failures. A permanent rejection is returned as an error reply.
-    pub fn ask_all(&mut self, db: u8, commands: &[Args]) -> Result<Vec<Reply>> {
+    pub(crate) fn ask_all(&mut self, db: u8, commands: &[Args]) -> Result<Vec<Reply>> {
         self.job.retry(|| {
             self.connect()?;
             let connected = self.connected.take();
@@ -321,7 +321,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// Sends one idempotent command with retries. An error reply becomes an `Err`.
-    pub fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
+    pub(crate) fn ask(&mut self, db: u8, command: Args) -> Result<Reply> {
         Ok(checked(Ok(self
             .ask_all(db, &[command])?
             .pop()
@@ -329,7 +329,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// Runs `SCAN` or `HSCAN key` to its end.
-    pub fn scan(
+    pub(crate) fn scan(
         &mut self,
         db: u8,
         command: &Args,
@@ -355,7 +355,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// The databases that have keys.
-    pub fn databases_in_use(&mut self) -> Result<Vec<u8>> {
+    pub(crate) fn databases_in_use(&mut self) -> Result<Vec<u8>> {
         let mut used = Vec::new();
         for db in (0..=u8::MAX).take(self.job.facts.databases as usize) {
             if self.ask(db, args!["DBSIZE"])? != Reply::Int(0) {
@@ -366,7 +366,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     /// How many members own data, if all of them are up and have caught up.
-    pub fn all_owners_ready(&mut self) -> Result<Option<usize>> {
+    pub(crate) fn all_owners_ready(&mut self) -> Result<Option<usize>> {
         let members = self.ask(0, args!["DYNAMO.NODES"])?;
         let owners = || {
             items(&members)

@@ -27,22 +27,22 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The bytes in an element's row key besides the key prefix and element name: a tag, and a hash or score.
 const ELEMENT_OVERHEAD: usize = 9;
 
-pub const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
+pub(crate) const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
 const LONG_NAME: &str =
     "a field or member longer than 64 KB together with its key; the others were copied";
 
 /// A source value whose items are read incrementally.
-pub struct IncomingValue<'a> {
-    pub kind: Type,
-    pub expires: Option<u64>,
+pub(crate) struct IncomingValue<'a> {
+    pub(crate) kind: Type,
+    pub(crate) expires: Option<u64>,
     /// A stream's pending ids, from [`pending_ids`].
-    pub pending: Vec<StreamId>,
-    pub items: &'a mut dyn FnMut() -> Result<Option<Item>>,
+    pub(crate) pending: Vec<StreamId>,
+    pub(crate) items: &'a mut dyn FnMut() -> Result<Option<Item>>,
 }
 
 /// Consumes a value, and returns the sorted stream ids that are pending in a consumer group or recorded for an idempotent
 /// producer.
-pub fn pending_ids(
+pub(crate) fn pending_ids(
     mut next: impl FnMut() -> Result<Option<Item>, rdb::RdbError>,
 ) -> Result<Vec<StreamId>, rdb::RdbError> {
     let mut ids = Vec::new();
@@ -58,7 +58,7 @@ pub fn pending_ids(
 
 impl Copier<'_> {
     /// Writes a key's value as of replication offset `copied_at` (0 for the snapshot). Returns whether it was written.
-    pub fn write_value(
+    pub(crate) fn write_value(
         &mut self,
         name: &Name,
         value: IncomingValue,
@@ -94,7 +94,7 @@ impl Copier<'_> {
     }
 
     /// Deletes the target's copy of an omitted key. The key is recorded as expired, so a later change to it triggers a full copy.
-    pub fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
+    pub(crate) fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
         self.write_absent(
             name,
             Note {
@@ -105,7 +105,7 @@ impl Copier<'_> {
         )
     }
 
-    pub fn write_absent(&mut self, name: &Name, note: Note) -> Result<()> {
+    pub(crate) fn write_absent(&mut self, name: &Name, note: Note) -> Result<()> {
         if self.is_existing(name)? {
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl Copier<'_> {
     }
 
     /// Writes the value of a `DUMP` payload.
-    pub fn write_dump(
+    pub(crate) fn write_dump(
         &mut self,
         name: &Name,
         dump: &[u8],

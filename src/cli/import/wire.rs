@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use crate::base::num::parse_u64;
 use crate::base::timeouts::cli::IMPORT_CONNECT_TIMEOUT;
-pub use crate::cli::client::{BUFFER, Connection, host};
+pub(crate) use crate::cli::client::BUFFER;
+pub use crate::cli::client::{Connection, host};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
 use crate::commands::core::session::DEFAULT_USER;
@@ -16,7 +17,7 @@ use crate::resp::Reply;
 use crate::tls::certificate_refusal;
 
 /// Redis' default `repl-timeout`.
-pub const SILENCE: Duration = Duration::from_secs(60);
+pub(crate) const SILENCE: Duration = Duration::from_secs(60);
 
 /// A command with its arguments.
 pub type Args = Vec<Bytes>;
@@ -28,7 +29,7 @@ macro_rules! args {
 pub(super) use args;
 
 /// Connects and logs in, without `HELLO`, which old servers lack. A refused login is `PermissionDenied`.
-pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
+pub(crate) fn log_in(entrance: &Entrance) -> io::Result<Connection> {
     let mut connection = Connection::open(entrance, IMPORT_CONNECT_TIMEOUT)?;
     let greeting = match (
         entrance
@@ -57,7 +58,7 @@ pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
 }
 
 /// Truncates a server's message and strips its control characters.
-pub fn one_line(text: &[u8]) -> String {
+pub(crate) fn one_line(text: &[u8]) -> String {
     String::from_utf8_lossy(text)
         .chars()
         .filter(|letter| !letter.is_control())
@@ -65,7 +66,7 @@ pub fn one_line(text: &[u8]) -> String {
         .collect()
 }
 
-pub fn is_timeout(error: &io::Error) -> bool {
+pub(crate) fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
@@ -81,12 +82,12 @@ pub fn describe(error: &io::Error) -> String {
 }
 
 /// A field of the reply to `INFO`.
-pub fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-pub fn bulk(reply: &Reply) -> Option<Bytes> {
+pub(crate) fn bulk(reply: &Reply) -> Option<Bytes> {
     if let Reply::Bulk(bytes) = reply {
         Some(bytes.clone())
     } else {
@@ -102,7 +103,7 @@ pub struct Commands<R> {
     input: R,
     line: Vec<u8>,
     /// Where the next command begins.
-    pub offset: u64,
+    pub(crate) offset: u64,
 }
 
 impl<R: BufRead> Commands<R> {

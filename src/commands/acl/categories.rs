@@ -3,7 +3,7 @@
 use crate::commands::core::spec::{Flags, Group, Spec};
 
 /// All categories, in Redis' order.
-pub const CATEGORIES: [&str; 24] = [
+pub(crate) const CATEGORIES: [&str; 24] = [
     "keyspace",
     "read",
     "write",
@@ -32,7 +32,7 @@ pub const CATEGORIES: [&str; 24] = [
 
 /// Returns a command's categories in the order of [`CATEGORIES`]: the declared ones (by default its family's), plus those implied
 /// by its flags.
-pub fn categories(spec: &Spec) -> Vec<&'static str> {
+pub(crate) fn categories(spec: &Spec) -> Vec<&'static str> {
     let family: &[&str] = match spec.group {
         Group::String => &["string"],
         Group::Hash => &["hash"],

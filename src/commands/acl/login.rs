@@ -37,12 +37,12 @@ impl Session {
     }
 
     /// Whether any user has changed since the session last looked up its own.
-    pub fn is_behind(&self, users: &Users) -> bool {
+    pub(crate) fn is_behind(&self, users: &Users) -> bool {
         self.login.generation != users.generation()
     }
 
     /// Reloads the session's user. If the user was deleted, the session loses all rights and closes.
-    pub fn catch_up(&mut self, users: &Users) {
+    pub(crate) fn catch_up(&mut self, users: &Users) {
         self.login.generation = users.generation();
         if self.is_sentinel {
             return;
@@ -59,13 +59,13 @@ impl Session {
     }
 
     /// Returns the user's rights, or `None` if the user is unrestricted.
-    pub fn restricted(&self) -> Option<&dyn Rights> {
+    pub(crate) fn restricted(&self) -> Option<&dyn Rights> {
         self.login.restricted.as_deref()
     }
 
     /// Checks that the session's user may run `call` in `db`.
     #[inline]
-    pub fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
+    pub(crate) fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
         self.restricted()
             .map_or(Ok(()), |user| user.check(call, db))
     }
@@ -81,7 +81,7 @@ impl Session {
 
     /// Encodes the session's identity, so that another node can run its script with its rights. Returns `None` for an
     /// unrestricted user.
-    pub fn caller(&self, command: &[u8]) -> Option<Bytes> {
+    pub(crate) fn caller(&self, command: &[u8]) -> Option<Bytes> {
         self.restricted()?;
         let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
         Some(
@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// Decodes the result of [`Session::caller`] into a session and a command name. The user's rights are looked up on this node.
-    pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
+    pub(crate) fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();
         let removals = text()?.parse().ok()?;

@@ -22,21 +22,23 @@ mod users;
 
 use bytes::Bytes;
 
-pub use self::categories::{CATEGORIES, categories};
+pub(crate) use self::categories::{CATEGORIES, categories};
 pub use self::denial_log::DenialLog;
-pub use self::needs::{access_words, access_words_of_call};
-pub use self::record::UserRecord;
-pub use self::rule::{BadRule, RuleError, is_word};
-pub use self::user::User;
-pub use self::users::{Declared, Users};
+pub(crate) use self::needs::{access_words, access_words_of_call};
+pub(crate) use self::record::UserRecord;
+pub(crate) use self::rule::{BadRule, RuleError, is_word};
+pub(crate) use self::user::User;
+pub(crate) use self::users::Declared;
+pub use self::users::Users;
 use super::core::call::Call;
-pub use super::core::credential::{Credential, Login, PasswordHash};
+pub(crate) use super::core::credential::Login;
+pub use super::core::credential::{Credential, PasswordHash};
 use super::core::errors::{Answer, CommandError, miscounted, misused};
 use super::core::host::{AclCommand, Host};
 use super::core::session::{DEFAULT_USER, Session};
 use super::core::spec::Spec;
 use super::{everything, lookup};
-pub use crate::commands::core::denial::{CallSite, Denial, DenialReason};
+pub(crate) use crate::commands::core::denial::{CallSite, Denial, DenialReason};
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::Reply;
 

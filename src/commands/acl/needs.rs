@@ -9,29 +9,29 @@ use crate::commands::core::spec::{Flags, Group, Keys, Reach};
 use crate::commands::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.
-pub const READ: u8 = 1;
+pub(crate) const READ: u8 = 1;
 /// The right to write a key.
-pub const WRITE: u8 = 2;
+pub(crate) const WRITE: u8 = 2;
 
 /// The permissions that one command requires.
-pub struct Needs {
+pub(crate) struct Needs {
     /// The canonical command for ACL rules: `DYNAMO.GET` maps to `DYNAMO GET`, and subcommands of `DEBUG` map to `DEBUG`.
-    pub command: &'static Spec,
+    pub(crate) command: &'static Spec,
     /// The index of `command` in the command table.
-    pub place: usize,
+    pub(crate) place: usize,
     /// Whether the command uses the connection's database.
-    pub uses_db: bool,
+    pub(crate) uses_db: bool,
     /// Whether the command has keys. Shard channels take key positions, but do not count as keys.
-    pub has_keys: bool,
+    pub(crate) has_keys: bool,
     /// For a command that touches only one key: the key's position, and rights that suffice for any
     /// options.
-    pub one_key: Option<(usize, u8)>,
+    pub(crate) one_key: Option<(usize, u8)>,
 }
 
 impl Needs {
     /// The rights that a command needs; `None` for an internal command that only nodes send.
     #[inline]
-    pub fn of(spec: &Spec) -> Option<&'static Needs> {
+    pub(crate) fn of(spec: &Spec) -> Option<&'static Needs> {
         static ALL: LazyLock<Vec<Needs>> =
             LazyLock::new(|| everything().enumerate().map(Needs::new).collect());
         ALL.get(place(spec)?)
@@ -69,7 +69,7 @@ impl Needs {
 }
 
 /// The rights that a call needs for the `nth` of its keys.
-pub fn rights_for_key(call: &Call, nth: usize) -> u8 {
+pub(crate) fn rights_for_key(call: &Call, nth: usize) -> u8 {
     rights(access_words_of_call(call.spec, call.args, nth))
 }
 
@@ -83,7 +83,7 @@ fn rights(words: &[&str]) -> u8 {
 }
 
 /// Returns the key specification flags for a command's key number `at`.
-pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
+pub(crate) fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
     match spec.access {
         [] if spec.flags.has(Flags::WRITE) => &["RW", "access", "update"],
         [] => &["RO", "access"],
@@ -93,7 +93,11 @@ pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
 }
 
 /// Like [`access_words`], but takes the call's options into account.
-pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
+pub(crate) fn access_words_of_call(
+    spec: &Spec,
+    args: &[Bytes],
+    at: usize,
+) -> &'static [&'static str] {
     match spec.access_of_call {
         Some(access) => access(args),
         None => access_words(spec, at),

@@ -27,7 +27,7 @@ pub(super) struct Permitted {
 
 impl Permitted {
     /// Creates a set of all commands, or an empty set.
-    pub fn new(all: bool) -> Permitted {
+    pub(crate) fn new(all: bool) -> Permitted {
         let whole = everything().map(|_| all).collect();
         Permitted {
             from_all: all,
@@ -37,15 +37,15 @@ impl Permitted {
         }
     }
 
-    pub fn is_all(&self) -> bool {
+    pub(crate) fn is_all(&self) -> bool {
         self.from_all && self.rules.iter().all(|(permits, _)| *permits)
     }
 
-    pub fn rule_count(&self) -> usize {
+    pub(crate) fn rule_count(&self) -> usize {
         self.rules.len()
     }
 
-    pub fn contains(&self, place: usize, first: Option<&Bytes>) -> bool {
+    pub(crate) fn contains(&self, place: usize, first: Option<&Bytes>) -> bool {
         self.has_whole(place)
             || first.is_some_and(|first| {
                 self.first_arguments
@@ -55,12 +55,12 @@ impl Permitted {
     }
 
     #[inline]
-    pub fn has_whole(&self, place: usize) -> bool {
+    pub(crate) fn has_whole(&self, place: usize) -> bool {
         self.whole.get(place) == Some(&true)
     }
 
     /// Applies `+name` or `-name`.
-    pub fn apply(&mut self, permits: bool, name: &[u8]) -> Result<(), RuleError> {
+    pub(crate) fn apply(&mut self, permits: bool, name: &[u8]) -> Result<(), RuleError> {
         let name = name.to_ascii_lowercase();
         if name == b"@all" {
             *self = Permitted::new(permits);
@@ -84,7 +84,7 @@ impl Permitted {
     }
 
     /// Records a rule, and drops the earlier rules that it fully overrides.
-    pub fn note(&mut self, permits: bool, name: Vec<u8>) {
+    pub(crate) fn note(&mut self, permits: bool, name: Vec<u8>) {
         self.rules.retain(|(_, earlier)| {
             !matches!(earlier.strip_prefix(&name[..]), Some([] | [b'|', ..]))
         });
@@ -126,7 +126,7 @@ impl Permitted {
     }
 
     /// Returns the ACL rules that define this set.
-    pub fn words(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn words(&self) -> Vec<Vec<u8>> {
         let word = |permits: bool, name: &[u8]| [if permits { b"+" } else { b"-" }, name].concat();
         let rules = self
             .rules
@@ -137,7 +137,7 @@ impl Permitted {
             .collect()
     }
 
-    pub fn intersection(&self, other: &Permitted) -> Permitted {
+    pub(crate) fn intersection(&self, other: &Permitted) -> Permitted {
         // A set based on `+@all` includes commands of future versions, so start from a set without it if there is one.
         let mut both = if self.from_all && !other.from_all {
             other.clone()

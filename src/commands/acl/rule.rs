@@ -37,13 +37,13 @@ pub enum RuleError {
 }
 
 /// Maximum number of rules per user. Adding a rule and checking a key both take time linear in this number.
-pub const MAX_RULES: usize = 10_000;
+pub(crate) const MAX_RULES: usize = 10_000;
 
 /// An invalid rule. It may contain a password, so it is returned to the client but must not be logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BadRule {
-    pub rule: String,
-    pub why: RuleError,
+pub(crate) struct BadRule {
+    pub(crate) rule: String,
+    pub(crate) why: RuleError,
 }
 
 impl BadRule {
@@ -55,7 +55,7 @@ impl BadRule {
     }
 
     /// Returns a message that is safe to log: it quotes the rule only for an unknown command or category.
-    pub fn cause(&self) -> String {
+    pub(crate) fn cause(&self) -> String {
         match self.why {
             RuleError::Unknown => {
                 format!("Error in applying operation '{}': {}", self.rule, self.why)
@@ -66,7 +66,7 @@ impl BadRule {
 }
 
 /// Returns whether a name or pattern is free of whitespace and NUL bytes.
-pub fn is_word(text: &[u8]) -> bool {
+pub(crate) fn is_word(text: &[u8]) -> bool {
     !text
         .iter()
         .any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))

@@ -76,7 +76,7 @@ type Patterns = Option<Vec<Pattern>>;
 /// A set of commands, with the keys, channels and databases that they may touch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Selector {
-    pub commands: Permitted,
+    pub(crate) commands: Permitted,
     keys: Patterns,
     channels: Patterns,
     /// `None` permits all databases.
@@ -85,7 +85,7 @@ pub(super) struct Selector {
 
 impl Selector {
     /// Creates a selector that permits no command. `all_channels` comes from `acl-pubsub-default`.
-    pub fn new(all_channels: bool) -> Selector {
+    pub(crate) fn new(all_channels: bool) -> Selector {
         let channels = (!all_channels).then(Vec::new);
         Selector {
             commands: Permitted::new(false),
@@ -95,7 +95,7 @@ impl Selector {
         }
     }
 
-    pub fn everything() -> Selector {
+    pub(crate) fn everything() -> Selector {
         Selector {
             commands: Permitted::new(true),
             keys: None,
@@ -104,14 +104,14 @@ impl Selector {
         }
     }
 
-    pub fn is_everything(&self) -> bool {
+    pub(crate) fn is_everything(&self) -> bool {
         self.commands.is_all()
             && self.keys.is_none()
             && self.channels.is_none()
             && self.databases.is_none()
     }
 
-    pub fn rule_count(&self) -> usize {
+    pub(crate) fn rule_count(&self) -> usize {
         1 + self.commands.rule_count()
             + self
                 .keys
@@ -121,7 +121,7 @@ impl Selector {
                 .sum::<usize>()
     }
 
-    pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+    pub(crate) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match &rule.to_ascii_lowercase()[..] {
             b"allkeys" | b"~*" => self.keys = None,
             b"resetkeys" => self.keys = Some(Vec::new()),
@@ -159,7 +159,7 @@ impl Selector {
 
     /// The fast path for a call with one key. If it returns false, [`Selector::check`] decides.
     #[inline]
-    pub fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
+    pub(crate) fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
         needs.one_key.is_some_and(|(at, rights)| {
             self.commands.has_whole(needs.place)
                 && self
@@ -174,7 +174,7 @@ impl Selector {
     }
 
     /// Checks that the selector permits `call` in `db`.
-    pub fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
+    pub(crate) fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
         let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
         // The command wrapped by a prefix such as `DYNAMO.WITH` is checked separately.
         let is_prefix = matches!(call.spec.run, Handler::Prefix(_));
@@ -221,7 +221,7 @@ impl Selector {
     }
 
     /// Returns whether a channel is permitted. A subscription pattern must equal one of the selector's patterns exactly.
-    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+    pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         let Some(patterns) = &self.channels else {
             return true;
         };
@@ -232,7 +232,7 @@ impl Selector {
         }
     }
 
-    pub fn key_words(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn key_words(&self) -> Vec<Vec<u8>> {
         let Some(patterns) = &self.keys else {
             return vec![b"~*".to_vec()];
         };
@@ -249,7 +249,7 @@ impl Selector {
         patterns.iter().map(word).collect()
     }
 
-    pub fn channel_words(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn channel_words(&self) -> Vec<Vec<u8>> {
         let Some(patterns) = &self.channels else {
             return vec![b"&*".to_vec()];
         };
@@ -261,7 +261,7 @@ impl Selector {
 
     /// The rule for databases; `None` if all are permitted, so that Redis, which has no such rule,
     /// can read the saved file.
-    pub fn database_word(&self) -> Option<Vec<u8>> {
+    pub(crate) fn database_word(&self) -> Option<Vec<u8>> {
         let numbers: Vec<String> = self
             .databases
             .as_ref()?
@@ -276,7 +276,7 @@ impl Selector {
     }
 
     /// Returns the selector's rules, separated by spaces.
-    pub fn text(&self) -> Vec<u8> {
+    pub(crate) fn text(&self) -> Vec<u8> {
         let mut words = self.key_words();
         words.extend(self.channels.as_ref().map(|_| b"resetchannels".to_vec()));
         words.extend(self.channel_words());
@@ -287,7 +287,7 @@ impl Selector {
 
     /// Returns a selector that permits at most what both permit. Patterns are compared literally, so the result may be stricter
     /// than the true intersection.
-    pub fn intersection(&self, other: &Selector) -> Selector {
+    pub(crate) fn intersection(&self, other: &Selector) -> Selector {
         let patterns = |mine: &Vec<Pattern>, theirs: &Vec<Pattern>| {
             let common = |pattern: &Pattern| {
                 let rights = pattern.rights

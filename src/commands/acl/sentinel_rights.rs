@@ -49,14 +49,14 @@ impl Rights for SentinelRights {
 
 impl Session {
     /// Permanently restricts a new session to the rights of `sentinel-port`.
-    pub fn become_sentinel(&mut self, has_password: bool) {
+    pub(crate) fn become_sentinel(&mut self, has_password: bool) {
         self.is_sentinel = true;
         self.authenticated = !has_password;
         self.login.restricted = Some(Arc::new(SentinelRights));
     }
 
     /// Authenticates a session on `sentinel-port` if the password matches or none is configured.
-    pub fn log_in_as_sentinel(
+    pub(crate) fn log_in_as_sentinel(
         &mut self,
         user: &[u8],
         given: &PasswordHash,

@@ -37,7 +37,7 @@ impl User {
     }
 
     /// Returns the initial state of the user `default`.
-    pub fn unrestricted() -> User {
+    pub(crate) fn unrestricted() -> User {
         User {
             enabled: true,
             sanitizes: true,
@@ -48,7 +48,7 @@ impl User {
     }
 
     /// Returns the user with the given ACL rules applied.
-    pub fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
+    pub(crate) fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
         for rule in rules_of(words)? {
             self.apply(&rule, all_channels)
                 .map_err(|why| BadRule::new(&rule, why))?;
@@ -57,7 +57,7 @@ impl User {
     }
 
     /// Replaces all passwords with `password`; `None` sets `nopass`.
-    pub fn with_password(self, password: Option<PasswordHash>) -> User {
+    pub(crate) fn with_password(self, password: Option<PasswordHash>) -> User {
         User {
             passwords: password.map(|hash| vec![hash]),
             ..self
@@ -122,7 +122,7 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.enabled
     }
 
@@ -132,7 +132,7 @@ impl User {
     }
 
     /// Whether `given` is one of the user's passwords. Compares in constant time.
-    pub fn has_password(&self, given: &PasswordHash) -> bool {
+    pub(crate) fn has_password(&self, given: &PasswordHash) -> bool {
         let found = self.hashes().iter().fold(Choice::from(0), |found, known| {
             found | known.0.ct_eq(&given.0)
         });
@@ -140,12 +140,12 @@ impl User {
     }
 
     /// Returns whether the user is unrestricted, so that permission checks can be skipped.
-    pub fn may_do_everything(&self) -> bool {
+    pub(crate) fn may_do_everything(&self) -> bool {
         self.all().any(Selector::is_everything)
     }
 
     /// Returns whether the user may subscribe to a channel or pattern.
-    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+    pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         self.all()
             .any(|selector| selector.has_channel(name, is_pattern))
     }
@@ -281,7 +281,7 @@ impl User {
     }
 
     /// The reply to `ACL GETUSER`.
-    pub fn describe(&self) -> Reply {
+    pub(crate) fn describe(&self) -> Reply {
         let fields = |selector: &Selector| {
             let lists = [
                 ("commands", selector.commands.words()),

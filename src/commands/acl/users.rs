@@ -104,7 +104,7 @@ impl Users {
     }
 
     /// Returns whether a record or tombstone exists for `name`.
-    pub fn has_record(&self, name: &[u8]) -> bool {
+    pub(crate) fn has_record(&self, name: &[u8]) -> bool {
         self.table.lock().records.contains_key(name)
     }
 
@@ -143,7 +143,7 @@ impl Users {
     }
 
     /// Sets `requirepass`. Also replaces the replicated passwords of `default`, if it has any.
-    pub fn set_requirepass(&self, password: Option<PasswordHash>) {
+    pub(crate) fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;
         match table
@@ -226,12 +226,12 @@ impl Users {
         self.table.lock().bytes
     }
 
-    pub fn records(&self) -> Vec<UserRecord> {
+    pub(crate) fn records(&self) -> Vec<UserRecord> {
         self.table.lock().records.values().cloned().collect()
     }
 
     /// The records that were written here since the last call.
-    pub fn take_unsent(&self) -> Vec<UserRecord> {
+    pub(crate) fn take_unsent(&self) -> Vec<UserRecord> {
         let mut table = self.table.lock();
         std::mem::take(&mut table.unsent)
             .iter()

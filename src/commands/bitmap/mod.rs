@@ -223,7 +223,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
 
 /// A bitwise operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     And,
     Or,
     Xor,
@@ -256,7 +256,7 @@ impl Operation {
     }
 
     /// Applies the operation to strings of any length. Shorter strings are padded with zeros.
-    pub fn of(self, texts: &[Bytes]) -> Vec<u8> {
+    pub(crate) fn of(self, texts: &[Bytes]) -> Vec<u8> {
         let longest = texts.iter().map(Bytes::len).max().unwrap_or_default();
         let Some((first, others)) = texts.split_first() else {
             return Vec::new();
@@ -301,7 +301,7 @@ fn fold_into(out: &mut [u8], texts: &[Bytes], combine: impl Fn(u8, u8) -> u8) {
 ///
 /// # Errors
 /// Fails if the operation is unknown or has the wrong number of source keys.
-pub fn operation(call: &Call) -> Result<Operation, CommandError> {
+pub(crate) fn operation(call: &Call) -> Result<Operation, CommandError> {
     let operation = Operation::named(call.arg(1)).ok_or(SYNTAX)?;
     match (operation, call.cursor(3).rest().len()) {
         (Operation::Not, 2..) => {

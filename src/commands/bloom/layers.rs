@@ -34,12 +34,16 @@ pub(super) type Block = [u8; BLOCK_BYTES];
 pub(super) struct Layer {
     /// Index, capacity and parameter hash. Among concurrently created layers, the largest sorts last and receives new items.
     id: [u8; ID_BYTES],
-    pub scaling: BloomScaling,
-    pub shape: BloomLayer,
+    pub(crate) scaling: BloomScaling,
+    pub(crate) shape: BloomLayer,
 }
 
 impl Layer {
-    pub fn after(last: Option<&Layer>, scaling: BloomScaling, shape: BloomLayer) -> Option<Layer> {
+    pub(crate) fn after(
+        last: Option<&Layer>,
+        scaling: BloomScaling,
+        shape: BloomLayer,
+    ) -> Option<Layer> {
         let place = last.map_or(Some(0), |last| {
             u16::from_be_bytes([last.id[0], last.id[1]]).checked_add(1)
         })?;
@@ -56,7 +60,7 @@ impl Layer {
         Some(layer)
     }
 
-    pub fn parameters(&self) -> Bytes {
+    pub(crate) fn parameters(&self) -> Bytes {
         let layers = vec![BloomLayer {
             items: 0,
             ..self.shape
@@ -68,15 +72,15 @@ impl Layer {
         .encode()
     }
 
-    pub fn name(&self) -> Vec<u8> {
+    pub(crate) fn name(&self) -> Vec<u8> {
         [&[0], &self.id[..]].concat()
     }
 
-    pub fn counter_name(&self) -> Vec<u8> {
+    pub(crate) fn counter_name(&self) -> Vec<u8> {
         [&[0], &self.id[..], &[0]].concat()
     }
 
-    pub fn block_name(&self, number: usize) -> Vec<u8> {
+    pub(crate) fn block_name(&self, number: usize) -> Vec<u8> {
         [BLOCKS, &self.id[..], &(number as u32).to_be_bytes()].concat()
     }
 }
@@ -129,7 +133,7 @@ pub(in crate::commands) struct BloomEncoder {
 }
 
 impl BloomEncoder {
-    pub fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
+    pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
         if let Some(name) = row.name.strip_prefix(BLOCKS) {
             if let Some(array) = name
                 .first_chunk::<ID_BYTES>()
@@ -155,7 +159,7 @@ impl BloomEncoder {
     }
 
     /// Returns `None` if the filter has no layer.
-    pub fn finish(self) -> Option<EncodedValue> {
+    pub(crate) fn finish(self) -> Option<EncodedValue> {
         Some(EncodedValue::bloom(
             &header_of(&self.layers)?,
             self.arrays.into_values(),

@@ -61,7 +61,7 @@ fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (
 }
 
 impl<'a, L: KeyReader> Filter<'a, L> {
-    pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
+    pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
         let (held, now, mut layers) = (reader.open(key, Kind::Bloom)?, reader.now(), Vec::new());
         if let Some(held) = held {
             let span = Span::new(b"", Some(BLOCKS));
@@ -79,20 +79,20 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         })
     }
 
-    pub fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         !self.layers.is_empty()
     }
 
-    pub fn header(&self) -> Option<BloomHeader> {
+    pub(crate) fn header(&self) -> Option<BloomHeader> {
         header_of(&self.layers)
     }
 
-    pub fn contains(&mut self, item: &[u8]) -> Result<bool, Fault> {
+    pub(crate) fn contains(&mut self, item: &[u8]) -> Result<bool, Fault> {
         Ok(self.find(hash(item))?.is_some())
     }
 
     /// Returns the chunk at `offset` in the concatenated layers, or `None` at the end.
-    pub fn chunk(&mut self, offset: u64) -> Result<Option<Bytes>, Fault> {
+    pub(crate) fn chunk(&mut self, offset: u64) -> Result<Option<Bytes>, Fault> {
         let Some(((at, start), held)) = self.locate(offset).zip(self.held) else {
             return Ok(None);
         };
@@ -158,7 +158,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
 }
 
 impl Filter<'_, Draft<'_>> {
-    pub fn create(&mut self, header: &BloomHeader) -> Result<(), CommandError> {
+    pub(crate) fn create(&mut self, header: &BloomHeader) -> Result<(), CommandError> {
         if header.total(|layer| layer.bytes) > MAX_BLOOM_BYTES {
             return Err("ERR Insufficient memory to create filter".into());
         }
@@ -176,7 +176,7 @@ impl Filter<'_, Draft<'_>> {
     }
 
     /// Inserts an item. Rewrites even the bits that are already set, so that the item survives a concurrent deletion of the key.
-    pub fn insert(&mut self, item: &[u8]) -> Result<Insertion, CommandError> {
+    pub(crate) fn insert(&mut self, item: &[u8]) -> Result<Insertion, CommandError> {
         let hash = hash(item);
         let found = self.find(hash)?;
         let last = self.layers.last().ok_or(NOT_FOUND)?;
@@ -215,7 +215,7 @@ impl Filter<'_, Draft<'_>> {
     }
 
     /// Loads a `BF.SCANDUMP` chunk. `cursor` is the chunk's end offset plus one.
-    pub fn load(&mut self, cursor: u64, mut data: &[u8]) -> Result<(), CommandError> {
+    pub(crate) fn load(&mut self, cursor: u64, mut data: &[u8]) -> Result<(), CommandError> {
         match (self.exists(), cursor) {
             (false, 1) => return self.create(&BloomHeader::decode(data).ok_or(BAD_CHUNK)?),
             (false, _) => return Err(NOT_FOUND.into()),
@@ -243,7 +243,7 @@ impl Filter<'_, Draft<'_>> {
     }
 
     /// Writes the changes. A layer's parameters are rewritten with its bits, so that both survive a concurrent deletion.
-    pub fn save(mut self) -> Result<(), CommandError> {
+    pub(crate) fn save(mut self) -> Result<(), CommandError> {
         check_members(self.reader)?;
         for (at, added) in std::mem::take(&mut self.changed_layers) {
             let layer = self.layers[at].clone();

@@ -4,7 +4,7 @@ use crate::base::kind::Kind;
 
 /// How a command runs when its keys span partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Across {
+pub(crate) enum Across {
     /// Each partition runs the command for its own keys, and the replies are combined.
     Split(Combine),
     /// The first key's coordinator fetches copies of the other keys, runs the command, and sends the writes to their
@@ -25,7 +25,7 @@ pub enum Combine {
 
 /// An operation that combines several sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     Inter,
     Union,
     /// The members of the first set that are in no other.
@@ -34,7 +34,7 @@ pub enum Operation {
 
 /// How an [`Across::Gather`] command is broken down into single-key commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyByKey {
+pub(crate) enum KeyByKey {
     /// Not applicable: the command has one key, is split by partition, or does not access rows.
     None,
     /// Fetches all keys, and runs the handler over the copies. The default for reads.

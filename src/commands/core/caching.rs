@@ -47,7 +47,7 @@ impl TrackingOptions {
     }
 
     /// Switches to a new writer id, so that writes tagged with the old id count as another client's.
-    pub fn renew_writer(&self) {
+    pub(crate) fn renew_writer(&self) {
         self.writer_number.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -58,16 +58,16 @@ pub struct ClientTracking {
     /// Replaced by each `CLIENT TRACKING ON`.
     pub options: Arc<TrackingOptions>,
     /// Whether `CLIENT CACHING` applies to the present command or transaction.
-    pub caching: bool,
+    pub(crate) caching: bool,
     /// Whether the last command has used up `caching`.
-    pub is_caching_spent: bool,
+    pub(crate) is_caching_spent: bool,
     /// Whether all members supported tracking when the present command began.
-    pub is_supported: bool,
+    pub(crate) is_supported: bool,
 }
 
 impl ClientTracking {
     /// Returns whether the keys that the current command reads must be tracked.
-    pub fn remembers(&self) -> bool {
+    pub(crate) fn remembers(&self) -> bool {
         match self.options.mode {
             TrackingMode::Reads => true,
             TrackingMode::OptIn => self.caching,
@@ -77,7 +77,7 @@ impl ClientTracking {
     }
 
     /// Whether an invalidation has found the target of `REDIRECT` closed.
-    pub fn is_redirect_broken(&self) -> bool {
+    pub(crate) fn is_redirect_broken(&self) -> bool {
         self.options.redirect_broken.load(Ordering::Relaxed)
     }
 }

@@ -18,7 +18,7 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Returns whether the call reads keys that its arguments do not name.
-    pub fn reads_undeclared_keys(&self) -> bool {
+    pub(crate) fn reads_undeclared_keys(&self) -> bool {
         self.spec
             .reads_undeclared_keys
             .is_some_and(|reads| reads(self))
@@ -36,7 +36,7 @@ impl<'a> Call<'a> {
     }
 
     /// A cursor over the arguments from `at` on.
-    pub fn cursor(&self, at: usize) -> Cursor<'a> {
+    pub(crate) fn cursor(&self, at: usize) -> Cursor<'a> {
         Cursor {
             rest: self.args.get(at..).unwrap_or_default(),
         }
@@ -54,46 +54,46 @@ impl<'a> Call<'a> {
 }
 
 /// Parses `arg` as an integer.
-pub fn int(arg: &[u8]) -> Result<i64, CommandError> {
+pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }
 
 /// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
-pub fn int_reply(count: impl TryInto<i64>) -> Reply {
+pub(crate) fn int_reply(count: impl TryInto<i64>) -> Reply {
     Reply::Int(count.try_into().unwrap_or(i64::MAX))
 }
 
 /// Consumes arguments from left to right.
 #[derive(Debug, Clone, Copy)]
-pub struct Cursor<'a> {
+pub(crate) struct Cursor<'a> {
     rest: &'a [Bytes],
 }
 
 impl<'a> Cursor<'a> {
     /// The next argument, if there is one.
-    pub fn next_arg(&mut self) -> Option<&'a Bytes> {
+    pub(crate) fn next_arg(&mut self) -> Option<&'a Bytes> {
         let (first, rest) = self.rest.split_first()?;
         self.rest = rest;
         Some(first)
     }
 
     /// Consumes `count` arguments; returns `None` if fewer remain.
-    pub fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
+    pub(crate) fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
         self.rest.split_off(..count)
     }
 
     /// The next argument, or a syntax error.
-    pub fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
+    pub(crate) fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
         self.next_arg().ok_or(SYNTAX.into())
     }
 
     /// The next argument as an integer; a syntax error if there is none.
-    pub fn expect_int(&mut self) -> Result<i64, CommandError> {
+    pub(crate) fn expect_int(&mut self) -> Result<i64, CommandError> {
         int(self.expect()?)
     }
 
     /// Consumes the next argument if it equals `word`, ignoring case.
-    pub fn take(&mut self, word: &str) -> bool {
+    pub(crate) fn take(&mut self, word: &str) -> bool {
         let is_word = self
             .rest
             .first()
@@ -105,12 +105,12 @@ impl<'a> Cursor<'a> {
     }
 
     /// Returns the remaining arguments.
-    pub fn rest(&self) -> &'a [Bytes] {
+    pub(crate) fn rest(&self) -> &'a [Bytes] {
         self.rest
     }
 
     /// Returns a syntax error if any argument remains.
-    pub fn finish(self) -> Result<(), CommandError> {
+    pub(crate) fn finish(self) -> Result<(), CommandError> {
         if self.rest.is_empty() {
             Ok(())
         } else {

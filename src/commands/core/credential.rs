@@ -56,13 +56,13 @@ pub struct Login {
     /// The user's rights; `None` if unrestricted.
     pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
     /// How often a user of this name had been removed before the login.
-    pub removals: u64,
+    pub(crate) removals: u64,
     /// The user table's generation at the last lookup.
     pub(in crate::commands) generation: u64,
 }
 
 /// The permission checks for a restricted user.
-pub trait Rights: fmt::Debug + Send + Sync {
+pub(crate) trait Rights: fmt::Debug + Send + Sync {
     /// Checks that the user may run `call` in `db`.
     fn check(&self, call: &Call, db: Db) -> Result<(), Denial>;
 

@@ -54,7 +54,7 @@ pub enum CallSite {
 /// A failed ACL check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    pub reason: DenialReason,
+    pub(crate) reason: DenialReason,
     /// The position of the argument that was refused.
     at: usize,
     /// The denied argument, or the command's name.
@@ -118,7 +118,7 @@ impl Denial {
     }
 
     /// Returns the detailed message for `ACL DRYRUN`.
-    pub fn explanation(&self, user: &[u8]) -> String {
+    pub(crate) fn explanation(&self, user: &[u8]) -> String {
         let user = String::from_utf8_lossy(user);
         let object = String::from_utf8_lossy(&self.object);
         match self.reason {

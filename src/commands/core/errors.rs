@@ -15,7 +15,7 @@ use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 
 /// The error for a payload whose value cannot be read.
-pub const BAD_FORMAT: &str = "ERR Bad data format";
+pub(crate) const BAD_FORMAT: &str = "ERR Bad data format";
 
 /// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub type Answer = Result<Reply, CommandError>;
 
 impl CommandError {
     /// Creates the error for `obstacle`, inserting `detail` if the message has a placeholder.
-    pub fn hindered(obstacle: Obstacle, detail: impl Display) -> CommandError {
+    pub(crate) fn hindered(obstacle: Obstacle, detail: impl Display) -> CommandError {
         CommandError::Hindered(
             obstacle,
             CommandOutcome::NotDone(obstacle).text(detail).into(),
@@ -108,28 +108,29 @@ impl From<IncrError> for CommandError {
 }
 
 /// A node exceeds `max-data` and cannot evict any key. The first sentence is Redis' own, which clients recognise.
-pub const DATA_FULL: &str =
+pub(crate) const DATA_FULL: &str =
     "OOM command not allowed when used memory > 'maxmemory'. The limit reached is 'max-data'.";
 
 /// A command was sent before AUTH.
-pub const NO_AUTH: &str = "NOAUTH Authentication required.";
+pub(crate) const NO_AUTH: &str = "NOAUTH Authentication required.";
 /// An option is unknown or misplaced.
-pub const SYNTAX: &str = "ERR syntax error";
+pub(crate) const SYNTAX: &str = "ERR syntax error";
 /// An argument or stored string is not a 64-bit integer.
-pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 /// An argument or stored string is not a number.
-pub const NOT_A_FLOAT: &str = "ERR value is not a valid float";
-pub const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+pub(crate) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
+pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 /// The database number is out of range.
 pub const DB_OUT_OF_RANGE: &str = "ERR DB index is out of range";
 /// A key is to be copied or moved onto itself.
-pub const SAME_OBJECT: &str = "ERR source and destination objects are the same";
+pub(crate) const SAME_OBJECT: &str = "ERR source and destination objects are the same";
 /// The key holds another kind of value.
-pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-pub const NO_SUCH_KEY: &str = "ERR no such key";
+pub(crate) const WRONG_TYPE: &str =
+    "WRONGTYPE Operation against a key holding the wrong kind of value";
+pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
 
 /// Returns the error for an out-of-range expiry time. `name` has the same form as in [`wrong_arity`].
-pub fn invalid_expire(name: &str) -> CommandError {
+pub(crate) fn invalid_expire(name: &str) -> CommandError {
     format!(
         "ERR invalid expire time in '{}' command",
         name.to_lowercase()
@@ -137,7 +138,7 @@ pub fn invalid_expire(name: &str) -> CommandError {
     .into()
 }
 
-pub fn unknown_command(args: &[Bytes]) -> CommandError {
+pub(crate) fn unknown_command(args: &[Bytes]) -> CommandError {
     let mut shown = String::new();
     for arg in args.iter().skip(1) {
         if shown.len() >= MAX_SHOWN {
@@ -157,7 +158,7 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
     format!("ERR unknown command '{name}', with args beginning with: {shown}").into()
 }
 
-pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
+pub(crate) fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
     match container {
         "JSON.DEBUG" => "ERR unknown subcommand - try `JSON.DEBUG HELP`".into(),
         "DEBUG" => unknown_or_misused(container, sub),
@@ -170,7 +171,7 @@ pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
 }
 
 /// Returns the arity error for a subcommand that validates its own argument count.
-pub fn misused(call: &Call) -> CommandError {
+pub(crate) fn misused(call: &Call) -> CommandError {
     unknown_or_misused(call.spec.container, call.arg(1))
 }
 
@@ -186,7 +187,7 @@ fn unknown_or_misused(container: &str, sub: &[u8]) -> CommandError {
 const MAX_SHOWN: usize = 128;
 
 /// Truncates an argument for an error message, at the first NUL or after `most` bytes.
-pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
+pub(crate) fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
     let end = word
         .iter()
         .position(|&byte| byte == 0)
@@ -196,7 +197,7 @@ pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
 }
 
 /// Returns the error for a wrong argument count. `DEBUG` has its own message.
-pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
+pub(crate) fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
     match args.get(1).filter(|_| spec.has(Mark::Debugs)) {
         Some(sub) => unknown_or_misused(spec.container, sub),
         None => wrong_arity(&spec.full_name()),
@@ -204,7 +205,7 @@ pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
 }
 
 /// Returns the error for a wrong argument count. For a subcommand, `name` is `container|sub`.
-pub fn wrong_arity(name: &str) -> CommandError {
+pub(crate) fn wrong_arity(name: &str) -> CommandError {
     format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
 }
 

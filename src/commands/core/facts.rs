@@ -14,14 +14,14 @@ use crate::base::id::Db;
 pub struct Facts {
     pub server: ServerFacts,
     pub clients: ClientsFacts,
-    pub memory: MemoryFacts,
-    pub eviction: EvictionFacts,
+    pub(crate) memory: MemoryFacts,
+    pub(crate) eviction: EvictionFacts,
     /// Whether `HOTKEYS` is measuring; `None` if it is stopped and has no results.
-    pub hotkeys: Option<bool>,
-    pub persistence: PersistenceFacts,
-    pub stats: StatsFacts,
-    pub replication: ReplicationFacts,
-    pub cpu: CpuFacts,
+    pub(crate) hotkeys: Option<bool>,
+    pub(crate) persistence: PersistenceFacts,
+    pub(crate) stats: StatsFacts,
+    pub(crate) replication: ReplicationFacts,
+    pub(crate) cpu: CpuFacts,
     /// Commands that were called, in the order of their names.
     pub commands: Vec<CommandFacts>,
     /// The number of replies per error code (`ERR`, `WRONGTYPE`), sorted by code.
@@ -29,41 +29,41 @@ pub struct Facts {
     /// Databases that have keys, in the order of their numbers.
     pub keyspace: Vec<KeyspaceFacts>,
     /// The fields of redynamo's own `INFO` section: snake-case names and single-line values.
-    pub own: Vec<(&'static str, String)>,
+    pub(crate) own: Vec<(&'static str, String)>,
 }
 
 /// A node's data size and its limit.
 #[derive(Debug, Clone, Default)]
-pub struct EvictionFacts {
+pub(crate) struct EvictionFacts {
     /// `maxmemory-policy`; `None` for `noeviction`.
-    pub policy: Option<String>,
+    pub(crate) policy: Option<String>,
     /// Bytes of data.
-    pub data: u64,
+    pub(crate) data: u64,
     /// `max-data` in bytes, or less on a nearly full disk; 0 for no bound.
-    pub bound: u64,
+    pub(crate) bound: u64,
     /// Keys that this node has evicted.
-    pub evicted_keys: u64,
+    pub(crate) evicted_keys: u64,
 }
 
 impl EvictionFacts {
     /// The value of `maxmemory-policy`.
-    pub fn policy_name(&self) -> &str {
+    pub(crate) fn policy_name(&self) -> &str {
         self.policy.as_deref().unwrap_or("noeviction")
     }
 }
 
 /// Other servers that get data from this node.
 #[derive(Debug, Clone, Default)]
-pub struct ReplicationFacts {
+pub(crate) struct ReplicationFacts {
     /// Replicas, and tools that act as one.
-    pub followers: Vec<FollowerFacts>,
+    pub(crate) followers: Vec<FollowerFacts>,
     /// Unused connections that `MIGRATE` keeps.
-    pub migrate_sockets: usize,
+    pub(crate) migrate_sockets: usize,
 }
 
 impl ReplicationFacts {
     /// Returns the single replication offset that Redis tools expect: the largest among the followers' separate streams.
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.followers
             .iter()
             .map(|follower| follower.sent)
@@ -72,7 +72,7 @@ impl ReplicationFacts {
     }
 
     /// Returns the replication offset minus the bytes that `follower` has not acknowledged.
-    pub fn offset_of(&self, follower: &FollowerFacts) -> u64 {
+    pub(crate) fn offset_of(&self, follower: &FollowerFacts) -> u64 {
         self.offset()
             .saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
     }
@@ -80,40 +80,40 @@ impl ReplicationFacts {
 
 /// A connection that has sent `SYNC` or `PSYNC`.
 #[derive(Debug, Clone)]
-pub struct FollowerFacts {
-    pub ip: String,
+pub(crate) struct FollowerFacts {
+    pub(crate) ip: String,
     /// The follower's client port; 0 if not announced.
-    pub port: u16,
+    pub(crate) port: u16,
     /// `wait_bgsave`, `send_bulk` or `online`.
-    pub state: &'static str,
+    pub(crate) state: &'static str,
     /// Bytes of the replication stream sent to the follower.
-    pub sent: u64,
+    pub(crate) sent: u64,
     /// Bytes of the replication stream that the follower has applied.
-    pub acknowledged: u64,
+    pub(crate) acknowledged: u64,
     /// The follower has all writes older than this duration.
-    pub lag: Duration,
+    pub(crate) lag: Duration,
 }
 
 /// Process and host information.
 #[derive(Debug, Clone, Default)]
 pub struct ServerFacts {
     /// Kernel name, release, architecture: `Linux 6.1.0 x86_64`.
-    pub os: String,
+    pub(crate) os: String,
     /// The supervisor to notify: `no`, `systemd`, or `unknown` (taken from the environment).
-    pub supervised: &'static str,
-    pub process_id: u32,
+    pub(crate) supervised: &'static str,
+    pub(crate) process_id: u32,
     /// 40 hex digits, regenerated at each start.
-    pub run_id: String,
+    pub(crate) run_id: String,
     /// Whether the client is in cluster mode.
-    pub cluster_mode: bool,
+    pub(crate) cluster_mode: bool,
     /// The port of standalone mode; 0 if it is not open.
-    pub tcp_port: u16,
+    pub(crate) tcp_port: u16,
     /// Wall time in microseconds since the epoch.
-    pub now_us: u64,
+    pub(crate) now_us: u64,
     /// Seconds since the start.
-    pub uptime_s: u64,
+    pub(crate) uptime_s: u64,
     /// Absolute path of the program.
-    pub executable: String,
+    pub(crate) executable: String,
     /// Absolute path of the configuration file; empty without one.
     pub config_file: String,
 }
@@ -126,7 +126,7 @@ pub struct ClusterFacts {
     /// Sorted slot ranges, as (first, last, index into `nodes`).
     pub slots: Vec<(u16, u16, usize)>,
     /// A hash that changes when the topology that clients cache changes.
-    pub hash: u64,
+    pub(crate) hash: u64,
 }
 
 /// A node as shown to Redis Cluster clients.
@@ -141,11 +141,11 @@ pub struct ClusterNode {
     pub port: u16,
     pub peer_port: u16,
     /// Start time, in milliseconds since the epoch.
-    pub started_ms: u64,
+    pub(crate) started_ms: u64,
     /// Whether the node is reachable.
-    pub live: bool,
+    pub(crate) live: bool,
     /// Whether this is the local node.
-    pub myself: bool,
+    pub(crate) myself: bool,
 }
 
 /// The cluster as one Sentinel client sees it.
@@ -171,131 +171,131 @@ pub struct SentinelNode {
     /// The port for data commands.
     pub port: u16,
     /// The node's port for Sentinel queries, of the same kind as the one that the client is connected to.
-    pub sentinel_port: Option<u16>,
-    pub is_up: bool,
+    pub(crate) sentinel_port: Option<u16>,
+    pub(crate) is_up: bool,
     /// Whether the node is announced as the master.
-    pub is_master: bool,
+    pub(crate) is_master: bool,
     /// Whether this is the local node.
-    pub is_myself: bool,
+    pub(crate) is_myself: bool,
 }
 
 /// Connection statistics.
 #[derive(Debug, Clone, Default)]
 pub struct ClientsFacts {
-    pub connected: u64,
+    pub(crate) connected: u64,
     /// The `maxclients` limit.
-    pub max: u64,
+    pub(crate) max: u64,
     /// Clients waiting in a blocking command.
     pub blocked: u64,
     /// How many keys have blocked clients at this node, and how many of those have a client that
     /// also wakes on deletion.
-    pub awaited_keys: (u64, u64),
+    pub(crate) awaited_keys: (u64, u64),
     /// Largest recent input buffer, in bytes.
-    pub max_input_buffer: u64,
+    pub(crate) max_input_buffer: u64,
     /// Largest recent output buffer, in bytes.
-    pub max_output_buffer: u64,
+    pub(crate) max_output_buffer: u64,
 }
 
 /// Memory statistics. Sizes are in bytes.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryFacts {
+pub(crate) struct MemoryFacts {
     /// Bytes currently allocated.
-    pub used: u64,
+    pub(crate) used: u64,
     /// The highest value of `used`.
-    pub peak: u64,
+    pub(crate) peak: u64,
     /// Allocated when the node was ready to accept connections.
-    pub startup: u64,
+    pub(crate) startup: u64,
     /// Resident set size, as reported by the kernel.
-    pub rss: u64,
+    pub(crate) rss: u64,
     /// Bytes in the allocator's active pages.
-    pub active: u64,
+    pub(crate) active: u64,
     /// Bytes in the allocator's resident pages.
-    pub resident: u64,
+    pub(crate) resident: u64,
     /// Total memory of the machine or its control group.
-    pub total_system: u64,
+    pub(crate) total_system: u64,
     /// The limit in effect: never 0, since dashboards divide by it.
-    pub limit: u64,
+    pub(crate) limit: u64,
     /// Bytes in client buffers.
-    pub clients: u64,
+    pub(crate) clients: u64,
     /// Bytes of rows held in memory.
-    pub dataset: u64,
+    pub(crate) dataset: u64,
     /// Number of cached scripts.
-    pub scripts: u64,
+    pub(crate) scripts: u64,
     /// Total source size of the cached scripts.
-    pub script_bytes: u64,
+    pub(crate) script_bytes: u64,
     /// Number of functions that this node has loaded.
-    pub functions: u64,
+    pub(crate) functions: u64,
     /// Number of function libraries that this node has loaded.
-    pub libraries: u64,
+    pub(crate) libraries: u64,
     /// The allocator's name and version: `jemalloc-5.3.0`.
-    pub allocator: String,
+    pub(crate) allocator: String,
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct PersistenceFacts {
+pub(crate) struct PersistenceFacts {
     /// The node is still reading its data.
-    pub loading: bool,
+    pub(crate) loading: bool,
     /// Row changes that are not yet known to be on disk.
-    pub unsynced_changes: u64,
+    pub(crate) unsynced_changes: u64,
     /// The last time at which all writes were known to be on disk, in seconds since the epoch.
-    pub last_sync_s: u64,
+    pub(crate) last_sync_s: u64,
     /// The last write or sync did not fail.
-    pub writable: bool,
+    pub(crate) writable: bool,
     /// Bytes on disk.
-    pub disk_bytes: u64,
+    pub(crate) disk_bytes: u64,
     /// Bytes waiting to be written.
-    pub buffered_bytes: u64,
+    pub(crate) buffered_bytes: u64,
     /// Disk syncs that had to wait for the previous sync.
-    pub delayed_syncs: u64,
+    pub(crate) delayed_syncs: u64,
 }
 
 /// Activity counters.
 #[derive(Debug, Clone, Default)]
-pub struct StatsFacts {
+pub(crate) struct StatsFacts {
     /// Connections accepted.
-    pub connections: u64,
+    pub(crate) connections: u64,
     /// Channels that this node's clients are subscribed to.
-    pub channels: u64,
+    pub(crate) channels: u64,
     /// Patterns that this node's clients are subscribed to.
-    pub patterns: u64,
+    pub(crate) patterns: u64,
     /// Shard channels that this node's clients are subscribed to.
-    pub shards: u64,
-    pub tracking: TrackingFacts,
+    pub(crate) shards: u64,
+    pub(crate) tracking: TrackingFacts,
     /// Connections rejected for lack of capacity.
-    pub rejected_connections: u64,
+    pub(crate) rejected_connections: u64,
     /// Logins and commands that were refused, by the reason that ACL LOG gives.
-    pub access_denied: Vec<(&'static str, u64)>,
+    pub(crate) access_denied: Vec<(&'static str, u64)>,
     /// Commands run.
-    pub commands: u64,
+    pub(crate) commands: u64,
     /// Recent commands per second.
-    pub commands_per_s: u64,
+    pub(crate) commands_per_s: u64,
     /// Bytes from clients.
-    pub net_input_bytes: u64,
+    pub(crate) net_input_bytes: u64,
     /// Bytes to clients.
-    pub net_output_bytes: u64,
+    pub(crate) net_output_bytes: u64,
     /// Bytes from other nodes.
-    pub peer_input_bytes: u64,
+    pub(crate) peer_input_bytes: u64,
     /// Bytes to other nodes.
-    pub peer_output_bytes: u64,
+    pub(crate) peer_output_bytes: u64,
     /// Recent kilobytes per second from clients.
-    pub input_kbps: f64,
+    pub(crate) input_kbps: f64,
     /// Recent kilobytes per second to clients.
-    pub output_kbps: f64,
-    pub expired_keys: u64,
-    pub keyspace_hits: u64,
-    pub keyspace_misses: u64,
-    pub error_replies: u64,
+    pub(crate) output_kbps: f64,
+    pub(crate) expired_keys: u64,
+    pub(crate) keyspace_hits: u64,
+    pub(crate) keyspace_misses: u64,
+    pub(crate) error_replies: u64,
     /// Reads from sockets.
-    pub reads: u64,
+    pub(crate) reads: u64,
     /// Writes to sockets.
-    pub writes: u64,
+    pub(crate) writes: u64,
 }
 
 /// Processor time of the process, in microseconds.
 #[derive(Debug, Clone, Default)]
-pub struct CpuFacts {
-    pub system_us: u64,
-    pub user_us: u64,
+pub(crate) struct CpuFacts {
+    pub(crate) system_us: u64,
+    pub(crate) user_us: u64,
 }
 
 /// The statistics of one command.
@@ -305,13 +305,13 @@ pub struct CommandFacts {
     pub name: String,
     pub calls: u64,
     /// Total execution time in microseconds.
-    pub usec: u64,
+    pub(crate) usec: u64,
     /// Calls rejected before execution.
     pub rejected: u64,
     /// Calls that ran and returned an error.
     pub failed: u64,
     /// The configured latency percentiles, as (label, microseconds); `None` if they are not reported.
-    pub percentiles: Option<Vec<(String, f64)>>,
+    pub(crate) percentiles: Option<Vec<(String, f64)>>,
 }
 
 /// Key statistics of one database.
@@ -320,11 +320,11 @@ pub struct KeyspaceFacts {
     pub db: Db,
     pub keys: u64,
     /// Keys with an expiry.
-    pub expires: u64,
+    pub(crate) expires: u64,
     /// Keys with several concurrent values.
     pub siblings: u64,
     /// Mean time to live of expiring keys, in milliseconds.
-    pub avg_ttl_ms: u64,
+    pub(crate) avg_ttl_ms: u64,
 }
 
 /// A connection, as `CLIENT LIST` shows it. Sizes in bytes.
@@ -332,29 +332,29 @@ pub struct KeyspaceFacts {
 pub struct ClientFacts {
     pub session: Session,
     /// The socket's descriptor; -1 if that is not known.
-    pub fd: i64,
+    pub(crate) fd: i64,
     /// Seconds since the connection was accepted.
-    pub age_s: u64,
+    pub(crate) age_s: u64,
     /// Seconds since its last command.
-    pub idle_s: u64,
+    pub(crate) idle_s: u64,
     /// Whether the client is waiting in a blocking command.
     pub blocked: bool,
     /// Bytes received and not yet decoded.
-    pub query_buffer: u64,
+    pub(crate) query_buffer: u64,
     /// Free space in the query buffer.
-    pub query_buffer_free: u64,
+    pub(crate) query_buffer_free: u64,
     /// Argument bytes of a partially received command.
     pub arguments: u64,
     /// Size of the output buffer.
-    pub output_buffer: u64,
+    pub(crate) output_buffer: u64,
     /// Recent peak usage of the output buffer.
-    pub output_buffer_peak: u64,
+    pub(crate) output_buffer_peak: u64,
     /// Reply bytes not yet sent to the client.
-    pub output_length: u64,
+    pub(crate) output_length: u64,
     /// All memory of the connection.
-    pub total_memory: u64,
+    pub(crate) total_memory: u64,
     /// The last command by its full name; empty before the first.
-    pub last_command: String,
+    pub(crate) last_command: String,
 }
 
 impl ClientFacts {
@@ -368,7 +368,7 @@ impl ClientFacts {
     }
 
     /// Returns the RESP version, 2 or 3.
-    pub fn protocol_version(&self) -> i64 {
+    pub(crate) fn protocol_version(&self) -> i64 {
         match self.session.protocol {
             Protocol::Resp2 => 2,
             Protocol::Resp3 => 3,
@@ -382,13 +382,13 @@ pub struct SlowEntry {
     /// Increases with each entry on this node.
     pub id: u64,
     /// End time, in seconds since the epoch.
-    pub at_s: u64,
+    pub(crate) at_s: u64,
     /// Duration in microseconds.
-    pub took_us: u64,
+    pub(crate) took_us: u64,
     /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Bytes>,
     /// `host:port` of the client.
-    pub addr: String,
+    pub(crate) addr: String,
     /// The client's name.
     pub name: Bytes,
     /// The command's trace, if one was kept.
@@ -399,7 +399,7 @@ pub struct SlowEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracedStep {
     /// Microseconds since the command arrived.
-    pub at_us: u64,
+    pub(crate) at_us: u64,
     /// The node's name.
     pub node: String,
     /// A readable description of the step.
@@ -412,9 +412,9 @@ pub struct LatencyEvent {
     /// The event name, such as `command` or `commit`.
     pub name: &'static str,
     /// (Unix time in seconds, latency in milliseconds), oldest first.
-    pub samples: Vec<(u64, u64)>,
+    pub(crate) samples: Vec<(u64, u64)>,
     /// The all-time maximum latency in milliseconds.
-    pub max_ms: u64,
+    pub(crate) max_ms: u64,
 }
 
 /// The latency histogram of one command.
@@ -424,7 +424,7 @@ pub struct Histogram {
     pub command: String,
     pub calls: u64,
     /// Non-empty buckets in ascending order, as (upper bound in microseconds, cumulative count).
-    pub cumulative: Vec<(u64, u64)>,
+    pub(crate) cumulative: Vec<(u64, u64)>,
 }
 
 /// The size of the tracking table.

@@ -48,7 +48,7 @@ pub enum Mark {
 
 /// What a command does between `MULTI` and `EXEC`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InMulti {
+pub(crate) enum InMulti {
     /// The command is queued, unless its flags forbid that.
     Queued,
     /// The command runs immediately.
@@ -59,7 +59,7 @@ pub enum InMulti {
 
 /// What a command does when a script calls it.
 #[derive(Debug, Clone, Copy)]
-pub enum InScript {
+pub(crate) enum InScript {
     /// The handler runs normally.
     Runs,
     /// The handler runs, but a node that reports Redis version 7.2 rejects the `BLOCK` option.

@@ -162,7 +162,7 @@ pub trait Host: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pause {
     /// End time, in milliseconds since the epoch.
-    pub until_ms: u64,
+    pub(crate) until_ms: u64,
     /// Which commands wait.
     pub holds: PauseScope,
 }

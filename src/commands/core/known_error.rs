@@ -46,7 +46,7 @@ impl KnownError {
     }
 
     /// Identifies an error from its message, with or without the `ERR` prefix.
-    pub fn of_text(text: &str) -> Option<KnownError> {
+    pub(crate) fn of_text(text: &str) -> Option<KnownError> {
         let text = text.strip_prefix("ERR ").unwrap_or(text);
         let fits = |known: &KnownError| known.wording().detail_of(text).is_some();
         KnownError::ALL.into_iter().find(fits)

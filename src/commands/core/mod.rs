@@ -1,25 +1,25 @@
 //! The building blocks of commands: declarations, calls, errors, sessions and the host interface.
 
-pub mod across;
+pub(crate) mod across;
 mod arity;
 pub mod caching;
-pub mod call;
-pub mod credential;
-pub mod denial;
+pub(crate) mod call;
+pub(crate) mod credential;
+pub(crate) mod denial;
 pub mod errors;
 pub mod facts;
-pub mod handling;
+pub(crate) mod handling;
 pub mod host;
-pub mod key_search;
-pub mod known_error;
+pub(crate) mod key_search;
+pub(crate) mod known_error;
 mod left_out;
-pub mod modules;
-pub mod notify;
+pub(crate) mod modules;
+pub(crate) mod notify;
 pub mod operator;
 pub mod outcome;
-pub mod requests;
+pub(crate) mod requests;
 pub mod session;
 pub mod spec;
 pub mod syntax;
-pub mod waiting;
-pub mod when;
+pub(crate) mod waiting;
+pub(crate) mod when;

@@ -45,7 +45,7 @@ pub enum Events {
 }
 
 /// Compares a collection's size after a change with its size before.
-pub fn growth(became: &Became, kind: Kind) -> Ordering {
+pub(crate) fn growth(became: &Became, kind: Kind) -> Ordering {
     let count = |cell: &Cell| {
         cell.summary()
             .and_then(|summary| summary.part(kind))

@@ -61,7 +61,7 @@ pub enum HotkeysRequest {
 #[derive(Debug)]
 pub struct HotkeysOptions {
     /// Whether keys are ranked by time.
-    pub cpu: bool,
+    pub(crate) cpu: bool,
     /// Whether keys are ranked by network traffic.
     pub net: bool,
     /// How many keys are shown.
@@ -69,7 +69,7 @@ pub struct HotkeysOptions {
     /// The duration after which the measurement stops automatically.
     pub seconds: Option<u64>,
     /// One in every `sample` commands is measured.
-    pub sample: u64,
+    pub(crate) sample: u64,
     /// Restricts the measurement to these hash slots.
     pub slots: Option<BTreeSet<u16>>,
 }
@@ -79,11 +79,11 @@ pub struct HotkeysOptions {
 pub struct Restore {
     /// The backup's name.
     pub name: String,
-    pub how: Return,
+    pub(crate) how: Return,
     /// Continue even if files are missing or damaged.
-    pub partial: bool,
+    pub(crate) partial: bool,
     /// Restore only matching keys, and no functions or users.
-    pub pattern: Option<Bytes>,
+    pub(crate) pattern: Option<Bytes>,
 }
 
 /// The result of restoring users or function libraries.
@@ -92,12 +92,12 @@ pub struct RestoredNames {
     /// The number added or changed.
     pub written: u64,
     /// The names of users or libraries that still differ from the backup.
-    pub skipped: Vec<Bytes>,
+    pub(crate) skipped: Vec<Bytes>,
 }
 
 /// The restore mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Return {
+pub(crate) enum Return {
     /// Merge with the original causal history, as from a replica. Data deleted since the backup stays deleted.
     AsItWas,
     /// Restore as new writes, skipping existing keys.

@@ -16,11 +16,11 @@ pub struct Migration {
     pub timeout: Duration,
     pub keys: Vec<Bytes>,
     /// Whether to keep the local keys.
-    pub copy: bool,
+    pub(crate) copy: bool,
     /// Whether to overwrite existing keys on the target.
-    pub replace: bool,
+    pub(crate) replace: bool,
     /// Whether the target may be a Redis Cluster node that is importing the keys' slot.
-    pub asking: bool,
+    pub(crate) asking: bool,
 }
 
 /// The target server's address and credentials.
@@ -31,7 +31,7 @@ pub struct MigrateTarget {
     /// The port, as the client wrote it.
     pub port: Bytes,
     /// The arguments of `AUTH`; empty for no login.
-    pub login: Vec<Bytes>,
+    pub(crate) login: Vec<Bytes>,
 }
 
 impl fmt::Debug for MigrateTarget {
@@ -47,9 +47,9 @@ impl fmt::Debug for MigrateTarget {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
     /// Whether the channel is a shard channel.
-    pub shard: bool,
-    pub channel: Bytes,
-    pub message: Bytes,
+    pub(crate) shard: bool,
+    pub(crate) channel: Bytes,
+    pub(crate) message: Bytes,
 }
 
 /// A `PUBSUB` query. Each node replies with an array of names, or of counts in the order of the requested channels.

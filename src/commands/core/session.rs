@@ -16,10 +16,10 @@ use crate::rdb::write::RdbVersion;
 pub use crate::resp::Protocol;
 
 /// The initial user of every connection.
-pub const DEFAULT_USER: &str = "default";
+pub(crate) const DEFAULT_USER: &str = "default";
 
 /// Maximum number of zones that a write quorum can require.
-pub const MAX_ZONES: u8 = 15;
+pub(crate) const MAX_ZONES: u8 = 15;
 
 /// Quorum options for a command. Fields that are `None` use the database's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -123,9 +123,9 @@ impl Subscription {
 /// How many subscriptions a connection has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Subscribed {
-    pub channels: u32,
-    pub patterns: u32,
-    pub shards: u32,
+    pub(crate) channels: u32,
+    pub(crate) patterns: u32,
+    pub(crate) shards: u32,
 }
 
 impl Subscribed {
@@ -134,7 +134,7 @@ impl Subscribed {
     }
 
     /// Returns the count reported in a (un)subscribe reply. Shard channels are counted separately.
-    pub fn counted_with(self, kind: Subscription) -> u32 {
+    pub(crate) fn counted_with(self, kind: Subscription) -> u32 {
         match kind {
             Subscription::Shard => self.shards,
             _ => self.channels.saturating_add(self.patterns),
@@ -237,7 +237,7 @@ impl Session {
     }
 
     /// Returns whether the client uses `library`, ignoring the parenthesized suffix that wrappers add to the name.
-    pub fn is_by(&self, library: &str) -> bool {
+    pub(crate) fn is_by(&self, library: &str) -> bool {
         self.lib_name.split(|byte| *byte == b'(').next() == Some(library.as_bytes())
     }
 
@@ -261,23 +261,23 @@ impl Session {
     }
 
     /// Returns whether the connection receives pushes from subscriptions or `MONITOR`.
-    pub fn hears(&self) -> bool {
+    pub(crate) fn hears(&self) -> bool {
         self.monitors || self.subscribed.any()
     }
 
     /// Returns whether the client is subscribed under RESP2, where replies are indistinguishable from messages.
-    pub fn only_listens(&self) -> bool {
+    pub(crate) fn only_listens(&self) -> bool {
         self.subscribed.any() && self.protocol == Protocol::Resp2
     }
 
     /// The host at which the client has reached this node.
-    pub fn local_host(&self) -> &str {
+    pub(crate) fn local_host(&self) -> &str {
         let address = self.laddr.rsplit_once(':').filter(|_| !self.is_unix);
         address.map_or("127.0.0.1", |(host, _)| host.trim_matches(['[', ']']))
     }
 
     /// Resets the session as Redis' `RESET` does. The client library's name and version stay.
-    pub fn reset(&mut self, authenticated: bool) {
+    pub(crate) fn reset(&mut self, authenticated: bool) {
         let fresh = Session::new(
             self.id,
             std::mem::take(&mut self.addr),
@@ -332,15 +332,15 @@ pub struct Follower {
     /// The follower's client port.
     pub port: u16,
     /// Whether to omit the stream of changes after the snapshot.
-    pub snapshot_only: bool,
+    pub(crate) snapshot_only: bool,
     /// Whether the snapshot omits keys.
-    pub without_keys: bool,
+    pub(crate) without_keys: bool,
     /// Whether the snapshot omits functions.
-    pub without_functions: bool,
+    pub(crate) without_functions: bool,
     /// The RDB version; `None` selects the oldest that can represent the data.
     pub version: Option<RdbVersion>,
     /// Whether the client is `redynamo export`, which receives a summary and, even in cluster mode, all slots.
-    pub exports: bool,
+    pub(crate) exports: bool,
 }
 
 /// A transaction that a connection has begun.

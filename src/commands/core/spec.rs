@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::across::KeyByKey;
-pub use super::across::{Across, Combine};
+pub(crate) use super::across::{Across, Combine};
 use super::arity::arity_of;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
-pub use super::key_search::KeySearch;
+pub(crate) use super::key_search::KeySearch;
 use super::notify::Events;
 use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
 use super::session::{Quorum, Session};
@@ -34,7 +34,7 @@ pub struct Spec {
     /// The Redis version that introduced the command, or the redynamo version for its own commands.
     pub since: &'static str,
     /// The time complexity, as in Redis' documentation.
-    pub complexity: &'static str,
+    pub(crate) complexity: &'static str,
     pub group: Group,
     /// Number of arguments, name included; negative for "at least".
     pub arity: i16,
@@ -44,49 +44,49 @@ pub struct Spec {
     pub keys: Keys,
     pub run: Handler,
     /// How the command runs when its keys span partitions.
-    pub across: Across,
+    pub(crate) across: Across,
     /// The subcommands, if any.
     pub children: &'static [Spec],
     /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
     /// from `flags`.
-    pub access: &'static [&'static [&'static str]],
+    pub(crate) access: &'static [&'static [&'static str]],
     /// Redis' command tips, except those derived from `across`.
-    pub tips: &'static [&'static str],
+    pub(crate) tips: &'static [&'static str],
     /// Overrides the family's ACL categories. Categories implied by `flags` are still added.
-    pub categories: Option<&'static [&'static str]>,
+    pub(crate) categories: Option<&'static [&'static str]>,
     /// The version that deprecated the command, and its replacement.
-    pub deprecated: Option<(&'static str, &'static str)>,
+    pub(crate) deprecated: Option<(&'static str, &'static str)>,
     /// Whether `COMMAND DOCS` marks the command as internal (`syscmd`).
-    pub internal: bool,
+    pub(crate) internal: bool,
     /// How the command blocks; `None` if it never does.
     pub waits: Option<&'static Waits>,
     /// Tests whether a call reads keys that its arguments do not name, as `SORT` with patterns does. Such a call never runs on a
     /// single partition.
-    pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
+    pub(crate) reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// An alternative to the [`Handler::Cluster`] handler, used when one draft already covers all keys of the command.
-    pub in_draft: Option<WriteFn>,
+    pub(crate) in_draft: Option<WriteFn>,
     /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
-    pub no_touch: bool,
+    pub(crate) no_touch: bool,
     /// The channels or other databases that the command accesses.
-    pub reach: Reach,
+    pub(crate) reach: Reach,
     /// The keyspace events. Required for every command that writes rows.
     pub events: Option<Events>,
     /// The fallback when the keys span partitions and the command cannot run as one atomic step.
-    pub key_by_key: KeyByKey,
-    pub in_multi: InMulti,
-    pub in_script: InScript,
+    pub(crate) key_by_key: KeyByKey,
+    pub(crate) in_multi: InMulti,
+    pub(crate) in_script: InScript,
     /// The arguments to redact in logs.
-    pub secrets: Secrets,
+    pub(crate) secrets: Secrets,
     /// Overrides `access` for commands whose key access depends on their options.
-    pub access_of_call: Option<AccessOfCall>,
+    pub(crate) access_of_call: Option<AccessOfCall>,
     /// Overrides the argument types that are inferred from argument names.
-    pub argument_kinds: &'static [(&'static str, ArgumentKind)],
+    pub(crate) argument_kinds: &'static [(&'static str, ArgumentKind)],
     /// One bit for each [`Mark`].
-    pub marks: u32,
+    pub(crate) marks: u32,
 }
 
 /// Returns the key specification flags for specific arguments; see [`Spec::access`].
-pub type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
+pub(crate) type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
 
 /// The channels or other databases that a command accesses, for ACL checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -292,16 +292,16 @@ pub enum Keys {
 
 impl Keys {
     /// One key, the first argument.
-    pub const FIRST: Keys = Keys::at(1);
+    pub(crate) const FIRST: Keys = Keys::at(1);
     /// A key count, followed by the keys.
-    pub const COUNTED: Keys = Keys::Counted {
+    pub(crate) const COUNTED: Keys = Keys::Counted {
         at: 1,
         beside: false,
     };
     /// All arguments.
     pub const ALL: Keys = Keys::between(1, -1);
     /// Every other argument: key value key value.
-    pub const PAIRS: Keys = Keys::Range {
+    pub(crate) const PAIRS: Keys = Keys::Range {
         first: 1,
         last: -1,
         step: 2,
@@ -313,7 +313,7 @@ impl Keys {
     }
 
     /// Every argument from `first` to `last`, which counts from the end if it is negative.
-    pub const fn between(first: usize, last: isize) -> Keys {
+    pub(crate) const fn between(first: usize, last: isize) -> Keys {
         Keys::Range {
             first,
             last,
@@ -351,7 +351,7 @@ impl Keys {
     }
 
     /// Returns the key of a single-key command, without allocating.
-    pub fn single<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
+    pub(crate) fn single<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
         match *self {
             Keys::Range { first, last, .. } if last == first as isize => args.get(first),
             _ => None,
@@ -419,13 +419,13 @@ flags! {
 
 impl Flags {
     /// The flags of a command that administers a node in any state.
-    pub const NODE_ADMIN: Flags = Flags::ADMIN
+    pub(crate) const NODE_ADMIN: Flags = Flags::ADMIN
         .and(Flags::NOSCRIPT)
         .and(Flags::LOADING)
         .and(Flags::STALE);
 
     /// Returns the union of both sets.
-    pub const fn and(self, other: Flags) -> Flags {
+    pub(crate) const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 
@@ -485,7 +485,7 @@ impl Spec {
     }
 
     /// Adds summary, version and complexity.
-    pub const fn doc(
+    pub(crate) const fn doc(
         mut self,
         summary: &'static str,
         since: &'static str,
@@ -498,12 +498,12 @@ impl Spec {
     }
 
     /// Overrides the arity where Redis reports another than the syntax implies. Call it after [`Spec::of`].
-    pub const fn arity(mut self, arity: i16) -> Spec {
+    pub(crate) const fn arity(mut self, arity: i16) -> Spec {
         self.arity = arity;
         self
     }
 
-    pub const fn flags(mut self, flags: Flags) -> Spec {
+    pub(crate) const fn flags(mut self, flags: Flags) -> Spec {
         self.flags = self.flags.and(flags);
         self
     }
@@ -531,61 +531,64 @@ impl Spec {
     }
 
     /// Sets the subcommands.
-    pub const fn children(mut self, children: &'static [Spec]) -> Spec {
+    pub(crate) const fn children(mut self, children: &'static [Spec]) -> Spec {
         self.children = children;
         self
     }
 
     /// Sets the key specification flags: `RO`, `RW`, `OW` or `RM`, then `access`, `update`, `insert` or `delete`. Takes one list
     /// for all keys, or one per key.
-    pub const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
+    pub(crate) const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
         self.access = access;
         self
     }
 
     /// Adds Redis' command tips.
-    pub const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
+    pub(crate) const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
         self.tips = tips;
         self
     }
 
     /// Overrides the family's ACL categories.
-    pub const fn categories(mut self, categories: &'static [&'static str]) -> Spec {
+    pub(crate) const fn categories(mut self, categories: &'static [&'static str]) -> Spec {
         self.categories = Some(categories);
         self
     }
 
     /// Marks the command as deprecated, and names its replacement.
-    pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
+    pub(crate) const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
         self.deprecated = Some((since, instead));
         self
     }
 
     /// Declares that the command blocks when it finds no data.
-    pub const fn waits(mut self, waits: &'static Waits) -> Spec {
+    pub(crate) const fn waits(mut self, waits: &'static Waits) -> Spec {
         self.waits = Some(waits);
         self
     }
 
     /// Sets the test for whether a call reads keys that its arguments do not name.
-    pub const fn reads_undeclared_keys(mut self, reads_undeclared_keys: fn(&Call) -> bool) -> Spec {
+    pub(crate) const fn reads_undeclared_keys(
+        mut self,
+        reads_undeclared_keys: fn(&Call) -> bool,
+    ) -> Spec {
         self.reads_undeclared_keys = Some(reads_undeclared_keys);
         self
     }
 
     /// Adds a handler that runs over a draft, for a command whose main handler only parses.
-    pub const fn in_draft(mut self, run: WriteFn) -> Spec {
+    pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(run);
         self
     }
 
     /// Returns the handler to use within an atomic step: in a transaction, in a script, or on a node that has all keys.
-    pub fn in_step(&self) -> Handler {
+    pub(crate) fn in_step(&self) -> Handler {
         self.in_draft.map_or(self.run, Handler::Write)
     }
 
     /// Declares that the command inspects keys without resetting their idle time.
-    pub const fn no_touch(mut self) -> Spec {
+    pub(crate) const fn no_touch(mut self) -> Spec {
         self.no_touch = true;
         self
     }
@@ -603,17 +606,17 @@ impl Spec {
     }
 
     /// Sets the non-atomic fallback for keys that span partitions.
-    pub const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
+    pub(crate) const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
         self.key_by_key = key_by_key;
         self
     }
 
-    pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
+    pub(crate) const fn in_multi(mut self, in_multi: InMulti) -> Spec {
         self.in_multi = in_multi;
         self
     }
 
-    pub const fn in_script(mut self, in_script: InScript) -> Spec {
+    pub(crate) const fn in_script(mut self, in_script: InScript) -> Spec {
         self.in_script = in_script;
         self
     }
@@ -625,13 +628,13 @@ impl Spec {
     }
 
     /// Sets a function that derives the key access flags from a call's options.
-    pub const fn access_of_call(mut self, access_of_call: AccessOfCall) -> Spec {
+    pub(crate) const fn access_of_call(mut self, access_of_call: AccessOfCall) -> Spec {
         self.access_of_call = Some(access_of_call);
         self
     }
 
     /// Overrides the argument types that are inferred from argument names.
-    pub const fn argument_kinds(
+    pub(crate) const fn argument_kinds(
         mut self,
         argument_kinds: &'static [(&'static str, ArgumentKind)],
     ) -> Spec {
@@ -639,7 +642,7 @@ impl Spec {
         self
     }
 
-    pub const fn mark(mut self, mark: Mark) -> Spec {
+    pub(crate) const fn mark(mut self, mark: Mark) -> Spec {
         self.marks |= 1 << mark as u32;
         self
     }
@@ -649,12 +652,12 @@ impl Spec {
     }
 
     /// Returns whether `CLIENT PAUSE WRITE` delays the command and read-only scripts reject it.
-    pub const fn counts_as_write(&self) -> bool {
+    pub(crate) const fn counts_as_write(&self) -> bool {
         self.flags.has(Flags::WRITE) || self.has(Mark::CountsAsWrite)
     }
 
     /// Marks the command as a system command (`syscmd`).
-    pub const fn internal(mut self) -> Spec {
+    pub(crate) const fn internal(mut self) -> Spec {
         self.internal = true;
         self
     }
@@ -671,7 +674,7 @@ impl Spec {
 
     /// Returns whether `count` arguments, including the name, are valid. Incomplete key-value pairs are rejected here, before the
     /// command is split by partition.
-    pub fn allows(&self, count: usize) -> bool {
+    pub(crate) fn allows(&self, count: usize) -> bool {
         let whole = match self.keys {
             Keys::Range {
                 first,

@@ -29,16 +29,16 @@ pub struct Waits {
     pub kind: Option<Kind>,
     /// Hashes the query, for commands that may find no data in an existing key. When one client finds none, other clients with
     /// the same hash are not woken.
-    pub question: Option<fn(&Call) -> u128>,
+    pub(crate) question: Option<fn(&Call) -> u128>,
     /// Returns a retry interval for commands whose data can become available through elapsed time alone.
-    pub retry_after: fn(&Call) -> Option<Duration>,
+    pub(crate) retry_after: fn(&Call) -> Option<Duration>,
     /// Builds the command to retry for the one key that became ready.
-    pub alone: fn(&Call, usize) -> Arguments,
+    pub(crate) alone: fn(&Call, usize) -> Arguments,
 }
 
 impl Waits {
     /// Waits for any key of `key [key ...] timeout` to hold this type.
-    pub const fn for_any(kind: Kind) -> Waits {
+    pub(crate) const fn for_any(kind: Kind) -> Waits {
         Waits {
             timeout: last_as_seconds,
             keys: |call| call.spec.keys.positions(call.args),
@@ -51,7 +51,7 @@ impl Waits {
 }
 
 /// Rewrites the call to name only the key at position `at`. `number` is the position of `numkeys`.
-pub fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
+pub(crate) fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     let keys = call.spec.keys.positions(call.args).len();
     with_arguments(
         call,
@@ -60,7 +60,7 @@ pub fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
     )
 }
 
-pub fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError> {
+pub(crate) fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError> {
     BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
 }
 
@@ -73,13 +73,13 @@ pub enum BlockTimeout {
 
 impl BlockTimeout {
     /// Parses a timeout in fractional seconds; 0 means no limit.
-    pub fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+    pub(crate) fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
         BlockTimeout::of((seconds * 1000.0).ceil())
     }
 
     /// Parses a timeout in milliseconds; 0 means no limit.
-    pub fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+    pub(crate) fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let ms = crate::base::num::parse_i64(arg)
             .ok_or("ERR timeout is not an integer or out of range")?;
         BlockTimeout::of(ms as f64)
@@ -98,7 +98,7 @@ impl BlockTimeout {
 }
 
 /// Returns the call's arguments with those in `range` replaced by `instead`.
-pub fn with_arguments(
+pub(crate) fn with_arguments(
     call: &Call,
     range: std::ops::Range<usize>,
     instead: impl IntoIterator<Item = Bytes>,

@@ -6,7 +6,7 @@ use super::spec::Spec;
 
 /// The unit and origin of a time argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct When {
+pub(crate) struct When {
     /// Milliseconds per unit.
     unit: i64,
     /// Whether the time counts from the Unix epoch instead of the current time.
@@ -15,28 +15,28 @@ pub struct When {
 
 impl When {
     /// Seconds from now.
-    pub const EX: When = When {
+    pub(crate) const EX: When = When {
         unit: 1000,
         absolute: false,
     };
     /// Milliseconds from now.
-    pub const PX: When = When {
+    pub(crate) const PX: When = When {
         unit: 1,
         absolute: false,
     };
     /// Seconds since the epoch.
-    pub const EXAT: When = When {
+    pub(crate) const EXAT: When = When {
         unit: 1000,
         absolute: true,
     };
     /// Milliseconds since the epoch.
-    pub const PXAT: When = When {
+    pub(crate) const PXAT: When = When {
         unit: 1,
         absolute: true,
     };
 
     /// Parses `EX`, `PX`, `EXAT` or `PXAT`, ignoring case.
-    pub fn option(word: &[u8]) -> Option<When> {
+    pub(crate) fn option(word: &[u8]) -> Option<When> {
         let options = [
             (&b"EX"[..], When::EX),
             (b"PX", When::PX),
@@ -53,7 +53,7 @@ impl When {
     ///
     /// # Errors
     /// Fails if `arg` is not an integer, or the result overflows 64 bits.
-    pub fn time(self, arg: &[u8], now: u64, spec: &Spec) -> Result<i64, CommandError> {
+    pub(crate) fn time(self, arg: &[u8], now: u64, spec: &Spec) -> Result<i64, CommandError> {
         let scaled = int(arg)?.checked_mul(self.unit);
         let base = if self.absolute {
             0
@@ -69,7 +69,7 @@ impl When {
     ///
     /// # Errors
     /// Fails like [`When::time`], and if `arg` is zero or negative.
-    pub fn deadline(self, arg: &[u8], now: u64, spec: &Spec) -> Result<u64, CommandError> {
+    pub(crate) fn deadline(self, arg: &[u8], now: u64, spec: &Spec) -> Result<u64, CommandError> {
         let invalid = || invalid_expire(&spec.full_name());
         if int(arg)? <= 0 {
             return Err(invalid());

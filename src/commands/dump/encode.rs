@@ -19,17 +19,17 @@ use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key encoded for export to Redis.
 #[derive(Debug)]
-pub struct Encoded {
-    pub value: EncodedValue,
-    pub expires_ms: Option<u64>,
+pub(crate) struct Encoded {
+    pub(crate) value: EncodedValue,
+    pub(crate) expires_ms: Option<u64>,
     /// Whether concurrent values, of the key or of an element, were left out.
-    pub had_siblings: bool,
+    pub(crate) had_siblings: bool,
     /// The number of hash field expiries that the RDB version cannot represent.
-    pub dropped_expiries: u64,
+    pub(crate) dropped_expiries: u64,
 }
 
 /// Encodes the rows of one key, supplied in storage order, keeping only the encoded output.
-pub struct KeyEncoder {
+pub(crate) struct KeyEncoder {
     now: u64,
     version: Option<RdbVersion>,
     head: Arc<Cell>,
@@ -51,7 +51,7 @@ struct Collection {
 impl KeyEncoder {
     /// Creates an encoder for the key as visible at `now`. Without a `version`, it omits only the active times of stream
     /// consumers, so that Redis 7.0 can load streams.
-    pub fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
+    pub(crate) fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
         KeyEncoder {
             now,
             version,
@@ -62,7 +62,7 @@ impl KeyEncoder {
     }
 
     /// Adds the next row. The caller must have loaded its values in full and removed the versions hidden by range tombstones.
-    pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
+    pub(crate) fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::split(row)
             .map(|(tag, _)| tag)
             .filter(|tag| tag.role() != RowRole::Index);
@@ -110,7 +110,7 @@ impl KeyEncoder {
     }
 
     /// Returns the encoded key, or `None` if it does not exist.
-    pub fn finish(self) -> Option<Encoded> {
+    pub(crate) fn finish(self) -> Option<Encoded> {
         let text = Visible::of(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {
@@ -218,7 +218,7 @@ fn has_siblings(cell: &Cell, now: u64) -> bool {
 }
 
 /// Encodes a key of a view; see [`KeyEncoder::new`].
-pub fn encode_key(
+pub(crate) fn encode_key(
     view: &mut View,
     key: &[u8],
     version: Option<RdbVersion>,

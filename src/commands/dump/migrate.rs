@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::commands::core::errors::SYNTAX;
-pub use crate::commands::core::requests::{MigrateTarget, Migration};
+pub(crate) use crate::commands::core::requests::{MigrateTarget, Migration};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::{Call, CommandError, Session};

@@ -1,13 +1,13 @@
 //! Conversion of keys to and from Redis' formats, for `DUMP`, `RESTORE`, `MIGRATE`, snapshots and Redis replicas.
 
-pub mod changes;
+pub(crate) mod changes;
 mod encode;
 mod list_changes;
-pub mod migrate;
+pub(crate) mod migrate;
 mod restore;
 
-pub use self::encode::{Encoded, KeyEncoder, encode_key};
-pub use self::restore::{BAD_FOOTER, BAD_FORMAT};
+pub(crate) use self::encode::{Encoded, KeyEncoder, encode_key};
+pub(crate) use self::restore::{BAD_FOOTER, BAD_FORMAT};
 use super::core::call::Call;
 use super::core::errors::Answer;
 use super::core::handling::Secrets;
@@ -81,7 +81,7 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .secrets(Secrets::Found(migrate::secrets));
 
 /// Encodes a key for `DUMP`, in an RDB version that can represent all its data.
-pub fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
+pub(crate) fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
     let version = if super::stream::needs_redis_8(view, key)? {
         RdbVersion::Redis88
     } else {

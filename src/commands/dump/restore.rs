@@ -8,7 +8,7 @@ use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
 use crate::commands::bloom::restore_filter;
 use crate::commands::core::call::Call;
-pub use crate::commands::core::errors::BAD_FORMAT;
+pub(crate) use crate::commands::core::errors::BAD_FORMAT;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, invalid_expire};
 use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
@@ -22,7 +22,7 @@ use crate::rdb::{self, DumpPayload, Item, Type};
 use crate::resp::Reply;
 
 /// The error for a payload with a bad version or checksum in its ten-byte footer.
-pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
+pub(crate) const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const TOO_LARGE: &str =
     "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
 

@@ -12,7 +12,7 @@ use crate::base::id::Db;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
-pub use crate::commands::core::operator::{LayoutEdit, OfLayout};
+pub(crate) use crate::commands::core::operator::{LayoutEdit, OfLayout};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 

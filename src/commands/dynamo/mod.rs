@@ -4,7 +4,7 @@
 //! Each command has a subcommand form (`DYNAMO GET key`) and a dotted form (`DYNAMO.GET key`), for client libraries that require
 //! one-word names.
 
-pub mod layout;
+pub(crate) mod layout;
 pub mod operate;
 
 use std::sync::Arc;

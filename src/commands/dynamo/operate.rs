@@ -8,7 +8,8 @@ use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
-pub use crate::commands::core::operator::{OperatorRequest, Restore, Return, SyncScope};
+pub use crate::commands::core::operator::OperatorRequest;
+pub(crate) use crate::commands::core::operator::{Restore, Return, SyncScope};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
@@ -169,7 +170,7 @@ fn may_set_users(session: &Session, host: &dyn Host) -> bool {
 }
 
 /// Validates a backup name. Paths are rejected, so that clients cannot access arbitrary files.
-pub fn names_backup(name: &[u8]) -> bool {
+pub(crate) fn names_backup(name: &[u8]) -> bool {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
     (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")
 }

@@ -2,8 +2,8 @@
 //!
 //! Random selection and scans follow the order of row names: see [`name`]. Any other order needs index rows.
 
-pub mod piece;
-pub mod scored;
+pub(crate) mod piece;
+pub(crate) mod scored;
 
 use std::collections::BTreeSet;
 
@@ -23,13 +23,13 @@ use crate::model::{Element, Fault, KeyReader, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
-pub fn member_of(element: &Element) -> Bytes {
+pub(crate) fn member_of(element: &Element) -> Bytes {
     name::member_of(&element.name)
 }
 
 /// Replies with more elements are streamed, so that the region is not locked meanwhile and only one
 /// part is in memory at a time.
-pub const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
+pub(crate) const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 
 /// All elements of an opened collection as one reply; `show` renders each element.
 pub fn all<const N: usize>(
@@ -66,7 +66,7 @@ pub fn all<const N: usize>(
 
 /// A streamed reply of consecutive elements of an opened collection. The caller ensures that enough
 /// of them exist.
-pub fn scrolled<const N: usize>(
+pub(crate) fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
     held: HeldKind,
@@ -93,7 +93,7 @@ pub fn scrolled<const N: usize>(
 
 /// How many random elements to select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Draw {
+pub(crate) enum Draw {
     /// This many distinct elements, or all if there are fewer.
     Different(u64),
     /// This many elements, with repetition.
@@ -101,7 +101,7 @@ pub enum Draw {
 }
 
 /// Selects random elements of a collection. A selection of distinct elements is limited to the collection's size.
-pub fn draw(
+pub(crate) fn draw(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
@@ -222,7 +222,7 @@ fn sample(
 
 /// Implements `SSCAN`, `HSCAN` and `ZSCAN`. A collection that Redis would encode compactly is returned whole, regardless of
 /// `COUNT` and the cursor. `show` renders an element; its flag is true for a compact collection.
-pub fn scan(
+pub(crate) fn scan(
     call: &Call,
     reader: &mut impl KeyReader,
     kind: Kind,
@@ -327,7 +327,7 @@ impl<'a> ScanOptions<'a> {
 }
 
 /// Returns the error for an unknown scan option.
-pub fn unknown_scan_option(word: &[u8]) -> CommandError {
+pub(crate) fn unknown_scan_option(word: &[u8]) -> CommandError {
     if word.eq_ignore_ascii_case(b"NOVALUES") {
         "ERR NOVALUES option can only be used in HSCAN".into()
     } else {
@@ -336,13 +336,13 @@ pub fn unknown_scan_option(word: &[u8]) -> CommandError {
 }
 
 /// Parses a non-negative integer, with Redis' error message.
-pub fn positive(arg: &[u8]) -> Result<u64, CommandError> {
+pub(crate) fn positive(arg: &[u8]) -> Result<u64, CommandError> {
     let count = parse_i64(arg).and_then(|count| u64::try_from(count).ok());
     count.ok_or("ERR value is out of range, must be positive".into())
 }
 
 /// Parses an integer that can be negated without overflow.
-pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
+pub(crate) fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
     match int(arg)? {
         i64::MIN => Err(format!(
             "ERR value is out of range, value must between {} and {}",
@@ -355,7 +355,7 @@ pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
 }
 
 /// Parses the count of `SRANDMEMBER` or `HRANDFIELD`. A negative count allows repetition.
-pub fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
+pub(crate) fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     let count = within_signs(arg)?;
     Ok(if count < 0 {
         Draw::Any(count.unsigned_abs())

@@ -11,11 +11,11 @@ use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::model::key_reader::HeldKind;
-pub use crate::model::order::MOST;
+pub(crate) use crate::model::order::MOST;
 use crate::model::{Element, Fault, KeyReader, order};
 
 /// Returns the `OBJECT ENCODING` that Redis would use and, for a compact encoding, the elements in order.
-pub fn encoding(
+pub(crate) fn encoding(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
@@ -51,7 +51,7 @@ pub fn encoding(
 }
 
 /// Sorts a collection's elements into the order of Redis' compact encodings.
-pub fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
+pub(crate) fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
     match kind {
         Kind::Zset => elements.sort_by(|a, b| Scored::of(a, now).order(&Scored::of(b, now))),
         Kind::Set if elements.iter().all(is_integer) => elements.sort_by_cached_key(integer),

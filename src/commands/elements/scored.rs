@@ -12,8 +12,8 @@ use crate::resp::Reply;
 /// A member and its score.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scored {
-    pub member: Bytes,
-    pub score: f64,
+    pub(crate) member: Bytes,
+    pub(crate) score: f64,
 }
 
 impl Scored {
@@ -53,11 +53,11 @@ impl Scored {
     }
 }
 
-pub fn score_of(element: &Element, now: u64) -> f64 {
+pub(crate) fn score_of(element: &Element, now: u64) -> f64 {
     Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
 }
 
 /// Returns the name of a member's index row. `place` is the order-preserving encoding of its score.
-pub fn place_at(place: u64, member: &[u8]) -> Bytes {
+pub(crate) fn place_at(place: u64, member: &[u8]) -> Bytes {
     [&place.to_be_bytes(), member].concat().into()
 }

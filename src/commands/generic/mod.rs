@@ -4,7 +4,7 @@ mod copy;
 mod expire;
 mod keyspace;
 pub(super) mod object;
-pub mod sort;
+pub(crate) mod sort;
 pub mod swap;
 
 use super::core::across::KeyByKey;

@@ -21,15 +21,15 @@ use crate::resp::Reply;
 
 /// The parsed options of `SORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sort {
+pub(crate) struct Sort {
     by: By,
     /// The `GET` patterns. Without any, the elements themselves are returned.
-    pub gets: Vec<Pattern>,
+    pub(crate) gets: Vec<Pattern>,
     descending: bool,
     alpha: bool,
     limit: Option<(i64, i64)>,
     /// The destination key of `STORE`.
-    pub store: Option<Bytes>,
+    pub(crate) store: Option<Bytes>,
 }
 
 /// The sort criterion.
@@ -101,7 +101,7 @@ impl Pattern {
 
 impl Sort {
     /// Parses the options after the key.
-    pub fn parse(call: &Call) -> Result<Sort, CommandError> {
+    pub(crate) fn parse(call: &Call) -> Result<Sort, CommandError> {
         let mut sort = Sort {
             by: By::Element,
             gets: Vec::new(),
@@ -135,7 +135,7 @@ impl Sort {
     }
 
     /// Returns the `BY` pattern that supplies the sort weights.
-    pub fn weighed_by(&self) -> Option<&Pattern> {
+    pub(crate) fn weighed_by(&self) -> Option<&Pattern> {
         if let By::Pattern(pattern) = &self.by {
             Some(pattern)
         } else {
@@ -151,7 +151,7 @@ impl Sort {
 
     /// Sorts the elements and applies `LIMIT`. With a `BY` pattern, `weights` holds each element's weight, or `None` for a
     /// missing value.
-    pub fn arrange(
+    pub(crate) fn arrange(
         &self,
         kind: Option<Kind>,
         elements: Vec<Bytes>,
@@ -175,7 +175,7 @@ impl Sort {
 
     /// Builds the output from the [`Sort::gets`] patterns. `found` supplies the looked-up values, ordered by element and then by
     /// pattern.
-    pub fn show(
+    pub(crate) fn show(
         &self,
         elements: &[Bytes],
         found: impl IntoIterator<Item = Option<Bytes>>,

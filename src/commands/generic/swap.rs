@@ -21,7 +21,7 @@ use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
 use crate::resp::Reply;
 
 /// Returns the error for databases that are too large to swap.
-pub fn too_large() -> CommandError {
+pub(crate) fn too_large() -> CommandError {
     format!(
         "ERR SWAPDB moves the data, and is limited to {MAX_SWAPPED_ROWS} keys and elements or {} MB. Use SELECT or MOVE instead",
         MAX_SWAPPED_BYTES >> 20

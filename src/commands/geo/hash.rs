@@ -25,16 +25,16 @@ pub(super) const DEGREE: f64 = PI / 180.0;
 
 /// A location in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Point {
+pub(crate) struct Point {
     /// East of Greenwich, or west if negative.
-    pub longitude: f64,
+    pub(crate) longitude: f64,
     /// North of the equator, or south if negative.
-    pub latitude: f64,
+    pub(crate) latitude: f64,
 }
 
 impl Point {
     /// Creates a point; `None` if a coordinate is out of range.
-    pub fn new(longitude: f64, latitude: f64) -> Option<Point> {
+    pub(crate) fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let within = |value: f64, (from, to): (f64, f64)| (from..=to).contains(&value);
         (within(longitude, LONGITUDES) && within(latitude, LATITUDES)).then_some(Point {
             longitude,
@@ -43,7 +43,7 @@ impl Point {
     }
 
     /// The centre of the tile that a score encodes.
-    pub fn of_score(score: f64) -> Point {
+    pub(crate) fn of_score(score: f64) -> Point {
         let area = Tile {
             bits: bits_of(score),
             steps: STEPS,
@@ -58,13 +58,13 @@ impl Point {
     }
 
     /// Encodes the point as a sorted set score.
-    pub fn score(self) -> f64 {
+    pub(crate) fn score(self) -> f64 {
         Tile::at(self, STEPS).scores().0
     }
 
     /// The standard geohash, whose latitudes reach the poles: eleven characters, the last of them
     /// padding.
-    pub fn text(self) -> String {
+    pub(crate) fn text(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
         let digits = (1..=10).map(|at| ALPHABET[(bits >> (2 * STEPS - at * 5)) as usize & 31]);
@@ -72,7 +72,7 @@ impl Point {
     }
 
     /// Returns the great-circle distance to `other`, in metres.
-    pub fn distance(self, other: Point) -> f64 {
+    pub(crate) fn distance(self, other: Point) -> f64 {
         let across = ((other.longitude * DEGREE - self.longitude * DEGREE) / 2.0).sin();
         if across == 0.0 {
             return self.distance_north(other);
@@ -84,25 +84,25 @@ impl Point {
     }
 
     /// Returns the north-south distance to `other`, in metres.
-    pub fn distance_north(self, other: Point) -> f64 {
+    fn distance_north(self, other: Point) -> f64 {
         EARTH * (other.latitude * DEGREE - self.latitude * DEGREE).abs()
     }
 }
 
 /// A geohash cell: one rectangle of the map after halving it `steps` times along each axis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tile {
+pub(crate) struct Tile {
     bits: u64,
     steps: u32,
 }
 
 /// A bounding box in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Area {
+pub(crate) struct Area {
     /// West and east.
-    pub longitude: (f64, f64),
+    pub(crate) longitude: (f64, f64),
     /// South and north.
-    pub latitude: (f64, f64),
+    pub(crate) latitude: (f64, f64),
 }
 
 impl Tile {
@@ -143,7 +143,7 @@ impl Tile {
     }
 
     /// The half-open range of the scores in this tile.
-    pub fn scores(self) -> (f64, f64) {
+    pub(crate) fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS - self.steps);
         (
             (self.bits << shift) as f64,
@@ -198,7 +198,7 @@ fn apart(bits: u64) -> (u32, u32) {
 
 /// The search area around a point. Lengths are in metres.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum SearchShape {
+pub(crate) enum SearchShape {
     /// A circle of this radius.
     Circle(f64),
     /// A rectangle of this width and height.
@@ -209,7 +209,7 @@ pub enum SearchShape {
 
 impl SearchShape {
     /// Returns the distance of `point` from the centre, or `None` if it is outside the shape.
-    pub fn distance(self, middle: Point, point: Point) -> Option<f64> {
+    pub(crate) fn distance(self, middle: Point, point: Point) -> Option<f64> {
         match self {
             SearchShape::Circle(radius) => {
                 Some(middle.distance(point)).filter(|distance| *distance <= radius)
@@ -228,7 +228,7 @@ impl SearchShape {
     }
 
     /// Returns the tiles that cover the shape, in Redis' search order.
-    pub fn tiles(self, middle: Point) -> Vec<Tile> {
+    pub(crate) fn tiles(self, middle: Point) -> Vec<Tile> {
         let (bounds, mut steps) = (self.bounds(middle), self.steps(middle));
         let tile = Tile::at(middle, steps);
         let [north, south, east, west] =

@@ -19,7 +19,7 @@ use crate::base::num::{format_17_places, parse_f64};
 use crate::model::{Draft, KeyReader, View};
 use crate::resp::Reply;
 
-pub use search::to_store;
+pub(crate) use search::to_store;
 
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)

@@ -3,11 +3,11 @@
 use super::hash::{Area, DEGREE, Point};
 
 /// The vertices, in order.
-pub(super) struct Polygon(pub Vec<Point>);
+pub(super) struct Polygon(pub(crate) Vec<Point>);
 
 impl Polygon {
     /// The mean of the vertices on the sphere, from which distances are measured.
-    pub fn centre(&self) -> Point {
+    pub(crate) fn centre(&self) -> Point {
         let [x, y, z] = self.0.iter().fold([0f64; 3], |[x, y, z], vertex| {
             let (east, north) = (vertex.longitude * DEGREE, vertex.latitude * DEGREE);
             [
@@ -22,7 +22,7 @@ impl Polygon {
         }
     }
 
-    pub fn bounds(&self) -> Area {
+    pub(crate) fn bounds(&self) -> Area {
         let extent = |of: fn(&Point) -> f64| {
             self.0
                 .iter()
@@ -38,7 +38,7 @@ impl Polygon {
     }
 
     /// Tests containment by ray casting: an odd number of edges must lie east of the point.
-    pub fn contains(&self, point: Point) -> bool {
+    pub(crate) fn contains(&self, point: Point) -> bool {
         let edges = self.0.iter().cycle().skip(1).zip(&self.0);
         let east = edges.filter(|(a, b)| {
             let run = (b.longitude - a.longitude) * (point.latitude - a.latitude);

@@ -16,7 +16,7 @@ use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 /// Returns the positions of the source and destination keys of `GEORADIUS` and `GEORADIUSBYMEMBER`.
-pub fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {
+pub(crate) fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {
     let (mut target, mut at) = (None, 5);
     while at + 1 < args.len() {
         if args[at].eq_ignore_ascii_case(b"STORE") || args[at].eq_ignore_ascii_case(b"STOREDIST") {
@@ -420,7 +420,7 @@ fn find_in(
     }
 }
 
-pub fn geosearch(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn geosearch(call: &Call, view: &mut View) -> Answer {
     let (asked, held) = Asked::parse(call, view)?;
     let found = asked.find(view, call.arg(1), held)?;
     Ok(Reply::array(
@@ -429,7 +429,7 @@ pub fn geosearch(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Runs `GEOSEARCHSTORE`, or `GEORADIUS` with its optional `STORE`.
-pub fn store(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
     let (asked, held) = Asked::parse(call, draft)?;
     let found = asked.find(draft, source(call), held)?;
     match &asked.target {
@@ -441,7 +441,10 @@ pub fn store(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// Returns the members that a geo search would store.
-pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
+pub(crate) fn to_store(
+    call: &Call,
+    reader: &mut impl KeyReader,
+) -> Result<Vec<Scored>, CommandError> {
     let (asked, held) = Asked::parse(call, reader)?;
     let found = asked.find(reader, source(call), held)?;
     Ok(asked.stored(found))

@@ -21,7 +21,7 @@ use crate::model::{Became, Draft, Fault, KeyReader, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Hash commands introduced after Redis 7.2.
-pub const LATER: &[Spec] = &[
+pub(crate) const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
         .doc("Sets the time to live of hash fields in seconds.", "7.4.0", "O(N), N the number of fields")
         .events(Events::Fields(field_events::of_expiry)),

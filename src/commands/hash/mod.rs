@@ -143,7 +143,7 @@ pub const TABLE: &[Spec] = &[
     .tips(&["nondeterministic_output"]),
 ];
 
-pub use field_ttl::LATER;
+pub(crate) use field_ttl::LATER;
 
 const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Hash, Handler::Read(run)).keys(Keys::FIRST)

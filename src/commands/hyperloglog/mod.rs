@@ -148,7 +148,7 @@ fn noted_in_all<'a>(
 ///
 /// # Errors
 /// Fails if a key does not hold a valid HyperLogLog.
-pub fn merged(keys: &[Bytes], view: &mut View) -> Result<Bytes, CommandError> {
+pub(crate) fn merged(keys: &[Bytes], view: &mut View) -> Result<Bytes, CommandError> {
     Ok(noted_in_all(keys.iter(), view)?.encode(SPARSE_BYTES).into())
 }
 
@@ -156,7 +156,7 @@ pub fn merged(keys: &[Bytes], view: &mut View) -> Result<Bytes, CommandError> {
 ///
 /// # Errors
 /// Fails if the key or the value is not a valid HyperLogLog.
-pub fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
     let mut all = Registers::decode(call.arg(2))?;
     if let Some(registers) = noted_in(draft, call.arg(1))? {
         all.merge(&registers);

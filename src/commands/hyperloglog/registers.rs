@@ -6,7 +6,7 @@
 //! as stale.
 
 /// The number of registers. The lowest 14 bits of an element's hash select one.
-pub const REGISTERS: usize = 1 << INDEX_BITS;
+const REGISTERS: usize = 1 << INDEX_BITS;
 
 const INDEX_BITS: u32 = 14;
 /// The number of hash bits in which trailing zeros are counted. A register's maximum value is one greater.
@@ -22,7 +22,7 @@ const MOST_IN_RUN: u8 = 32;
 const LONGEST: [usize; 3] = [64, REGISTERS, 4];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// Run-length encoded.
     Sparse,
     /// Six bits per register.
@@ -40,10 +40,10 @@ pub enum Invalid {
 
 /// A decoded HyperLogLog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Registers {
+pub(crate) struct Registers {
     each: Box<[u8]>,
     /// The stored encoding. A dense HyperLogLog never becomes sparse again.
-    pub encoding: Encoding,
+    pub(crate) encoding: Encoding,
 }
 
 impl Default for Registers {
@@ -60,7 +60,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the string is not a valid HyperLogLog.
-    pub fn decode(text: &[u8]) -> Result<Registers, Invalid> {
+    pub(crate) fn decode(text: &[u8]) -> Result<Registers, Invalid> {
         let (Some(magic), Some(encoding)) = (text.first_chunk::<4>(), text.get(4)) else {
             return Err(Invalid::Other);
         };
@@ -84,7 +84,7 @@ impl Registers {
     }
 
     /// Encodes the registers. The encoding stays sparse as long as it can represent them within `sparse_bytes`.
-    pub fn encode(&self, sparse_bytes: usize) -> Vec<u8> {
+    pub(crate) fn encode(&self, sparse_bytes: usize) -> Vec<u8> {
         let sparse = (self.encoding == Encoding::Sparse)
             .then(|| self.as_runs(sparse_bytes))
             .flatten();
@@ -122,7 +122,7 @@ impl Registers {
     }
 
     /// Adds an element. Returns whether a register changed.
-    pub fn add(&mut self, element: &[u8]) -> bool {
+    pub(crate) fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur64(element);
         let rank = ((hash >> INDEX_BITS) | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
         let Some(register) = self.each.get_mut(hash as usize & (REGISTERS - 1)) else {
@@ -134,7 +134,7 @@ impl Registers {
     }
 
     /// Merges `other` by taking the maximum of each register.
-    pub fn merge(&mut self, other: &Registers) {
+    pub(crate) fn merge(&mut self, other: &Registers) {
         self.each
             .iter_mut()
             .zip(&other.each)
@@ -143,12 +143,12 @@ impl Registers {
     }
 
     /// The registers, in order.
-    pub fn iter(&self) -> impl Iterator<Item = u8> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = u8> + '_ {
         self.each.iter().copied()
     }
 
     /// Estimates the cardinality with Ertl's improved estimator (arXiv 1702.01284), without empirical bias correction.
-    pub fn estimate(&self) -> u64 {
+    pub(crate) fn estimate(&self) -> u64 {
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         let mut counts = [0u32; RANK_BITS + 2];
         for register in self.iter() {

@@ -75,7 +75,7 @@ pub(super) enum ReplyFormat {
 
 impl ReplyFormat {
     /// Parses a format name. `text` is the command's name for the default text format.
-    pub fn named(name: &str, text: &str) -> Result<ReplyFormat> {
+    pub(crate) fn named(name: &str, text: &str) -> Result<ReplyFormat> {
         match name {
             "EXPAND" => Ok(ReplyFormat::Expanded),
             "EXPAND1" => Ok(ReplyFormat::Scalars),
@@ -84,7 +84,7 @@ impl ReplyFormat {
         }
     }
 
-    pub fn reply(self, value: Json, spacing: &Spacing) -> Answer {
+    pub(crate) fn reply(self, value: Json, spacing: &Spacing) -> Answer {
         let is_text = match self {
             ReplyFormat::Text => true,
             ReplyFormat::Scalars => value.is_container() || matches!(value, Json::String(_)),

@@ -16,21 +16,21 @@ pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
 /// A value in a document, with its address and parent.
 pub(super) struct Located {
-    pub address: Address,
-    pub record: Record,
-    pub parent: Option<Node>,
+    pub(crate) address: Address,
+    pub(crate) record: Record,
+    pub(crate) parent: Option<Node>,
 }
 
 pub(super) type Node = Rc<Located>;
 
 impl Located {
     /// Returns the value, without children if it is an array or object.
-    pub fn shallow(&self) -> &Json {
+    pub(crate) fn shallow(&self) -> &Json {
         &self.record.value
     }
 
     /// Yields the ancestors from the parent up to the root.
-    pub fn ancestors(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn ancestors(&self) -> impl Iterator<Item = &Node> {
         std::iter::successors(self.parent.as_ref(), |node| node.parent.as_ref())
     }
 
@@ -54,12 +54,12 @@ fn span(range: &Range<Address>) -> Span<'_> {
 /// A work budget for one command. Even a short path can be expensive, because each `..` or `[0,0]` multiplies the matches.
 pub(super) struct Effort {
     left: u64,
-    pub growth: Growth,
+    pub(crate) growth: Growth,
 }
 
 impl Effort {
     /// Charges the budget for one operation on `bytes` bytes.
-    pub fn spend(&mut self, bytes: usize) -> Result<()> {
+    pub(crate) fn spend(&mut self, bytes: usize) -> Result<()> {
         let left = self.left.checked_sub(1 + bytes as u64 / 1024);
         self.left = left.ok_or("ERR the path visits too many values")?;
         Ok(self.growth.measure()?)
@@ -74,22 +74,22 @@ impl Effort {
 
 /// A document opened for one command.
 pub(super) struct Document<'a, L> {
-    pub reader: &'a mut L,
-    pub key: &'a [u8],
-    pub effort: Effort,
+    pub(crate) reader: &'a mut L,
+    pub(crate) key: &'a [u8],
+    pub(crate) effort: Effort,
     held: HeldKind,
 }
 
 impl<'a, L: KeyReader> Document<'a, L> {
     /// Returns `None` if the key does not exist.
-    pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
+    pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
         match reader.open(key, Kind::Json) {
             Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
             held => Ok(held?.map(|held| Document::new(reader, key, held))),
         }
     }
 
-    pub fn new(reader: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
+    pub(crate) fn new(reader: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
         let effort = Effort {
             left: held.count.saturating_mul(64).saturating_add(1 << 21),
             growth: HEADROOM.growth(),
@@ -102,7 +102,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         }
     }
 
-    pub fn root(&mut self) -> Result<Node> {
+    pub(crate) fn root(&mut self) -> Result<Node> {
         let address = Address::root();
         let record = self.record(&address)?.unwrap_or_else(Record::missing_root);
         Ok(Rc::new(Located {
@@ -113,14 +113,14 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     /// Re-reads a node, to reflect the command's own changes.
-    pub fn current(&mut self, node: &Node) -> Result<Option<Node>> {
+    pub(crate) fn current(&mut self, node: &Node) -> Result<Option<Node>> {
         match &node.parent {
             Some(parent) => self.child(parent, node.address.clone()),
             None => self.root().map(Some),
         }
     }
 
-    pub fn member(&mut self, object: &Node, name: &str) -> Result<Option<Node>> {
+    pub(crate) fn member(&mut self, object: &Node, name: &str) -> Result<Option<Node>> {
         self.effort.spend(name.len())?;
         if !object.shallow().is_object() {
             return Ok(None);
@@ -129,7 +129,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     /// Returns a node's children in output order.
-    pub fn children(&mut self, node: &Node) -> Result<Vec<Node>> {
+    pub(crate) fn children(&mut self, node: &Node) -> Result<Vec<Node>> {
         if !node.shallow().is_container() {
             return Ok(Vec::new());
         }
@@ -139,7 +139,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     /// The number of a container's children.
-    pub fn length(&mut self, node: &Node) -> Result<u64> {
+    pub(crate) fn length(&mut self, node: &Node) -> Result<u64> {
         let range = node.children();
         Ok(match self.few(&range)? {
             Some(rows) => rows.len() as u64,
@@ -150,7 +150,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     /// Returns the array elements in `indexes`, ignoring indexes past the end.
-    pub fn elements(&mut self, array: &Node, indexes: Range<u64>) -> Result<Vec<Node>> {
+    pub(crate) fn elements(&mut self, array: &Node, indexes: Range<u64>) -> Result<Vec<Node>> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
@@ -187,27 +187,27 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(rows.into_iter().map(|row| child_of(array, row)).collect())
     }
 
-    pub fn element(&mut self, array: &Node, index: u64) -> Result<Option<Node>> {
+    pub(crate) fn element(&mut self, array: &Node, index: u64) -> Result<Option<Node>> {
         Ok(self.elements(array, index..index + 1)?.pop())
     }
 
     /// Returns a node's value, including all nested values.
-    pub fn value(&mut self, node: &Node) -> Result<Json> {
+    pub(crate) fn value(&mut self, node: &Node) -> Result<Json> {
         let mut rows = JsonRows(self.descendants(node)?.into_iter().collect());
         Ok(rows.assemble(&node.address, node.shallow().clone()))
     }
 
-    pub fn values(&mut self, nodes: &[Node]) -> Result<Vec<Json>> {
+    pub(crate) fn values(&mut self, nodes: &[Node]) -> Result<Vec<Json>> {
         nodes.iter().map(|node| self.value(node)).collect()
     }
 
     /// Returns all rows below a node, including those hidden by a conflicting parent.
-    pub fn descendants(&mut self, node: &Node) -> Result<Vec<(Address, Record)>> {
+    pub(crate) fn descendants(&mut self, node: &Node) -> Result<Vec<(Address, Record)>> {
         self.rows_below(&node.address, usize::from(node.record.may_have_children))
     }
 
     /// Reads descendant rows to a depth of at least `levels`, and deeper while a level has arrays or objects.
-    pub fn rows_below(
+    pub(crate) fn rows_below(
         &mut self,
         address: &Address,
         levels: usize,
@@ -225,7 +225,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
     }
 
     /// Returns whether this address, and the range bounds for its descendants, fit the store's key length limit.
-    pub fn fits(&self, address: &Address) -> bool {
+    pub(crate) fn fits(&self, address: &Address) -> bool {
         const OVERHEAD: usize = 16;
         self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
     }

@@ -28,19 +28,19 @@ pub(super) fn fits_at(depth: usize, value: &Json) -> bool {
 }
 
 pub(super) struct Editor<'a, 'd> {
-    pub document: Document<'a, Draft<'d>>,
+    pub(crate) document: Document<'a, Draft<'d>>,
     renewed: BTreeSet<Address>,
     room: usize,
 }
 
 impl<'a, 'd> Editor<'a, 'd> {
     /// Returns `None` if the key does not exist.
-    pub fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
+    pub(crate) fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
         Document::open(draft, key)?.map(Editor::new).transpose()
     }
 
     /// Writes a document to an absent key.
-    pub fn create(draft: &'a mut Draft<'d>, key: &'a [u8], value: &Json) -> Result<()> {
+    pub(crate) fn create(draft: &'a mut Draft<'d>, key: &'a [u8], value: &Json) -> Result<()> {
         draft.begin(key, Kind::Json)?;
         let held = HeldKind {
             kind: Kind::Json,
@@ -59,7 +59,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         })
     }
 
-    pub fn replace(&mut self, node: &Node, value: &Json) -> Result<()> {
+    pub(crate) fn replace(&mut self, node: &Node, value: &Json) -> Result<()> {
         if let Some(parent) = &node.parent {
             self.renew(parent)?;
         }
@@ -68,7 +68,7 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     /// Appends a member that the object does not have.
-    pub fn add_member(&mut self, object: &Node, name: &str, value: &Json) -> Result<()> {
+    pub(crate) fn add_member(&mut self, object: &Node, name: &str, value: &Json) -> Result<()> {
         let object = self
             .document
             .current(object)?
@@ -87,7 +87,7 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     /// Inserts before `index`, which is at most the array's length.
-    pub fn insert(&mut self, array: &Node, index: u64, values: &[Json]) -> Result<()> {
+    pub(crate) fn insert(&mut self, array: &Node, index: u64, values: &[Json]) -> Result<()> {
         if !values
             .iter()
             .all(|value| fits_at(array.address.depth() + 1, value))
@@ -113,13 +113,13 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     /// Removes a member or an element.
-    pub fn remove(&mut self, node: &Node) -> Result<()> {
+    pub(crate) fn remove(&mut self, node: &Node) -> Result<()> {
         self.remove_below(&node.address, node.record.may_have_children.into())?;
         self.remove_row(&node.address)
     }
 
     /// Rewrites a container and its ancestors unchanged, so that they survive a concurrent removal.
-    pub fn renew(&mut self, container: &Node) -> Result<()> {
+    pub(crate) fn renew(&mut self, container: &Node) -> Result<()> {
         for node in std::iter::once(container).chain(container.ancestors()) {
             if !self.renewed.insert(node.address.clone()) {
                 break;

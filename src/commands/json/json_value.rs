@@ -43,14 +43,14 @@ impl From<ParseError> for CommandError {
 /// The whitespace options for printing JSON.
 #[derive(Default)]
 pub(super) struct Spacing<'a> {
-    pub indent: &'a str,
-    pub newline: &'a str,
-    pub space: &'a str,
+    pub(crate) indent: &'a str,
+    pub(crate) newline: &'a str,
+    pub(crate) space: &'a str,
 }
 
 impl Json {
     /// Parses JSON text. If `floats` is set, the leading numbers of each array are rounded to that format.
-    pub fn parse(text: &str, floats: Option<FloatFormat>) -> Result<Json, ParseError> {
+    pub(crate) fn parse(text: &str, floats: Option<FloatFormat>) -> Result<Json, ParseError> {
         let mut builder = Builder {
             floats,
             unread: text,
@@ -69,7 +69,7 @@ impl Json {
         })
     }
 
-    pub fn as_f64(&self) -> Option<f64> {
+    pub(crate) fn as_f64(&self) -> Option<f64> {
         match *self {
             Json::Int(number) => Some(number as f64),
             Json::Unsigned(number) => Some(number as f64),
@@ -78,20 +78,20 @@ impl Json {
         }
     }
 
-    pub fn is_array(&self) -> bool {
+    pub(crate) fn is_array(&self) -> bool {
         matches!(self, Json::Array(_))
     }
 
-    pub fn is_object(&self) -> bool {
+    pub(crate) fn is_object(&self) -> bool {
         matches!(self, Json::Object(_))
     }
 
-    pub fn is_container(&self) -> bool {
+    pub(crate) fn is_container(&self) -> bool {
         self.is_array() || self.is_object()
     }
 
     /// Returns the nesting depth; 0 for a scalar.
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         match self {
             Json::Array(items) => 1 + items.iter().map(Json::depth).max().unwrap_or(0),
             Json::Object(members) => 1 + members.values().map(Json::depth).max().unwrap_or(0),
@@ -99,7 +99,7 @@ impl Json {
         }
     }
 
-    pub fn compact(&self) -> Vec<u8> {
+    pub(crate) fn compact(&self) -> Vec<u8> {
         let mut printer = Printer {
             out: Vec::new(),
             spacing: &Spacing::default(),
@@ -109,7 +109,7 @@ impl Json {
     }
 
     /// Prints the value with whitespace. Checks the whitespace size first, because short options can produce huge output.
-    pub fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
+    pub(crate) fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
         let white = self.white_space(spacing, 0);
         if white > MAX_STRING_BYTES {
             return Err(TOO_LONG.into());

@@ -15,7 +15,7 @@ const MAX_PATH_BYTES: usize = 1 << 20;
 
 /// An unparsed path. As in Redis, it is parsed only if the document exists.
 #[derive(Clone, Copy)]
-pub(super) struct Path<'a>(pub &'a str);
+pub(super) struct Path<'a>(pub(crate) &'a str);
 
 pub(super) enum Selector {
     Members(Vec<String>),
@@ -69,15 +69,15 @@ impl From<PathError> for CommandError {
 
 impl Path<'_> {
     /// Returns whether the path uses the legacy syntax, which yields one value instead of a list.
-    pub fn is_legacy(self) -> bool {
+    pub(crate) fn is_legacy(self) -> bool {
         !matches!(self.0.as_bytes(), [b'$'] | [b'$', b'.' | b'[', ..])
     }
 
-    pub fn is_root(self) -> bool {
+    pub(crate) fn is_root(self) -> bool {
         matches!(self.0, "$" | ".")
     }
 
-    pub fn parse(self) -> Result<Vec<Selector>, PathError> {
+    pub(crate) fn parse(self) -> Result<Vec<Selector>, PathError> {
         if self.0.len() > MAX_PATH_BYTES {
             return Err(PathError {
                 position: MAX_PATH_BYTES,

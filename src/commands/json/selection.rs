@@ -17,19 +17,19 @@ const CACHED_PATTERNS: usize = 16;
 const PATTERN_EFFORT: usize = 64 << 10;
 
 impl<L: KeyReader> Document<'_, L> {
-    pub fn select(&mut self, path: Path) -> Result<Vec<Node>> {
+    pub(crate) fn select(&mut self, path: Path) -> Result<Vec<Node>> {
         self.follow(&path.parse()?)
     }
 
     /// Like `select`, but returns `None` for a malformed path, which some Redis commands treat as no match.
-    pub fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
+    pub(crate) fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
         path.parse()
             .ok()
             .map(|selectors| self.follow(&selectors))
             .transpose()
     }
 
-    pub fn follow(&mut self, selectors: &[Selector]) -> Result<Vec<Node>> {
+    pub(crate) fn follow(&mut self, selectors: &[Selector]) -> Result<Vec<Node>> {
         let root = self.root()?;
         Search {
             document: self,

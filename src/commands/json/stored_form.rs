@@ -30,28 +30,28 @@ const ELEMENT: u8 = 2;
 
 /// The row name of a JSON value, which encodes its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Address(pub Bytes);
+pub(super) struct Address(pub(crate) Bytes);
 
 impl Address {
-    pub fn root() -> Address {
+    pub(crate) fn root() -> Address {
         Address(Bytes::from_static(&[0]))
     }
 
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         self.0.first().map_or(0, |depth| usize::from(*depth))
     }
 
-    pub fn member(&self, name: &str) -> Address {
+    pub(crate) fn member(&self, name: &str) -> Address {
         self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
     }
 
-    pub fn element(&self, position: &Position) -> Address {
+    pub(crate) fn element(&self, position: &Position) -> Address {
         self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
     }
 
     /// Returns an element's address in an array that is written whole. All nodes choose the same positions; otherwise concurrent
     /// writes of one document would duplicate its array elements.
-    pub fn initial_element(&self, index: u64) -> Address {
+    pub(crate) fn initial_element(&self, index: u64) -> Address {
         self.element(&Position::between(
             None,
             None,
@@ -60,7 +60,7 @@ impl Address {
     }
 
     /// Returns the row range of the children of `container`, the array or object at this address.
-    pub fn children(&self, container: &Json) -> Range<Address> {
+    pub(crate) fn children(&self, container: &Json) -> Range<Address> {
         let step = if container.is_array() {
             ELEMENT
         } else {
@@ -70,12 +70,12 @@ impl Address {
     }
 
     /// Returns the range of all rows exactly `levels` below this address, including hidden rows.
-    pub fn descendants(&self, levels: usize) -> Range<Address> {
+    pub(crate) fn descendants(&self, levels: usize) -> Range<Address> {
         self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[ELEMENT + 1]])
     }
 
     /// Returns the last path component: a member name or an encoded array position.
-    pub fn step_from(&self, parent: &Address) -> &[u8] {
+    pub(crate) fn step_from(&self, parent: &Address) -> &[u8] {
         self.0
             .get(parent.0.len() + 1..self.0.len().saturating_sub(1))
             .unwrap_or_default()
@@ -95,11 +95,11 @@ impl Address {
 #[derive(Clone)]
 pub(super) struct Record {
     /// Arrays and objects are empty here, because their children have separate rows.
-    pub value: Json,
-    pub ordinal: u64,
-    pub next_ordinal: u64,
+    pub(crate) value: Json,
+    pub(crate) ordinal: u64,
+    pub(crate) next_ordinal: u64,
     /// Also true for a scalar with concurrent versions, which may be arrays or objects.
-    pub may_have_children: bool,
+    pub(crate) may_have_children: bool,
 }
 
 /// Encodes a value without its children.
@@ -136,7 +136,7 @@ pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
 
 impl Record {
     /// Returns a placeholder root for a document whose root row was deleted while other rows survived.
-    pub fn missing_root() -> Record {
+    pub(crate) fn missing_root() -> Record {
         Record {
             value: Json::Object(Box::default()),
             ordinal: 0,
@@ -145,7 +145,7 @@ impl Record {
         }
     }
 
-    pub fn of(row: &Element, now: u64) -> Result<Record, Fault> {
+    pub(crate) fn of(row: &Element, now: u64) -> Result<Record, Fault> {
         let decode = |data: Bytes| {
             Record::decode(data).map_err(|error| {
                 Fault::Store(format!("invalid stored row of a JSON document: {error}"))
@@ -200,14 +200,14 @@ impl Record {
 pub(in crate::commands) struct JsonRows(pub(super) BTreeMap<Address, Record>);
 
 impl JsonRows {
-    pub fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
+    pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
         self.0
             .insert(Address(row.name.clone()), Record::of(row, now)?);
         Ok(())
     }
 
     /// The whole document as an RDB value.
-    pub fn finish(mut self) -> EncodedValue {
+    pub(crate) fn finish(mut self) -> EncodedValue {
         let root = self
             .0
             .remove(&Address::root())

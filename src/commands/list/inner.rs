@@ -63,7 +63,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
 }
 
 /// The element at an index, from the end if that is negative.
-pub fn at_index(
+pub(crate) fn at_index(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
@@ -336,7 +336,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Replaces the key's value with a list. An empty list deletes the key.
-pub fn replace(draft: &mut Draft, key: &[u8], elements: &[Bytes]) -> Result<(), Fault> {
+pub(crate) fn replace(draft: &mut Draft, key: &[u8], elements: &[Bytes]) -> Result<(), Fault> {
     draft.remove(key)?;
     if elements.is_empty() {
         return Ok(());

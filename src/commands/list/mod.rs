@@ -23,9 +23,8 @@ use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, Wr
 use crate::base::kind::Kind;
 use crate::model::Became;
 
-pub use inner::{at_index, replace};
-pub use push_pop::{End, ends_moved, pop_first, push};
-pub use walk::{slice, walk};
+pub(crate) use inner::{at_index, replace};
+pub(crate) use push_pop::{End, ends_moved, push};
 
 pub const TABLE: &[Spec] = &[
     write("LPUSH", "key element [element ...]", push_pop::lpush)
@@ -213,7 +212,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 }
 
 /// The `OBJECT ENCODING` reported for lists.
-pub const ENCODING: &str = "quicklist";
+pub(crate) const ENCODING: &str = "quicklist";
 
 fn pop_event(end: End) -> &'static str {
     if end == End::Left { "lpop" } else { "rpop" }

@@ -31,7 +31,12 @@ pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
 }
 
 /// Pushes elements in order onto one end of a list. The caller must have called `Draft::begin`.
-pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Result<(), Fault> {
+pub(crate) fn push(
+    draft: &mut Draft,
+    key: &[u8],
+    end: End,
+    elements: &[Bytes],
+) -> Result<(), Fault> {
     let bounds = draft.part(key, Kind::List)?.and_then(|part| part.bounds);
     let outermost = bounds.map(|bounds| {
         if end == End::Left {
@@ -99,7 +104,7 @@ pub(super) fn remove_all(draft: &mut Draft, key: &[u8]) -> Result<bool, Fault> {
 }
 
 /// Pops up to `count` elements from the first non-empty list. Returns `None` if no key exists.
-pub fn pop_first<'k>(
+pub(crate) fn pop_first<'k>(
     draft: &mut Draft,
     keys: impl IntoIterator<Item = &'k Bytes>,
     end: End,
@@ -280,7 +285,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
 }
 
 /// Returns the source end and the target end of `LMOVE`, `RPOPLPUSH` or their blocking forms.
-pub fn ends_moved(call: &Call) -> Result<(End, End), CommandError> {
+pub(crate) fn ends_moved(call: &Call) -> Result<(End, End), CommandError> {
     match call.spec.name {
         "LMOVE" | "BLMOVE" => Ok((end_of(call.arg(3))?, end_of(call.arg(4))?)),
         _ => Ok((End::Right, End::Left)),

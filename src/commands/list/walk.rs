@@ -12,7 +12,7 @@ use crate::model::{Element, Fault, KeyReader};
 const FIRST_PAGE: usize = 8;
 
 /// Calls `each` for every element of a list, starting from one end, until it returns `Break`.
-pub fn walk(
+pub(crate) fn walk(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
@@ -47,7 +47,7 @@ fn walk_in_pages(
 }
 
 /// Returns up to `len` elements from one end of a list, outermost first.
-pub fn from_end(
+pub(crate) fn from_end(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
@@ -83,7 +83,7 @@ pub fn from_end(
 }
 
 /// Returns up to `len` list elements, starting at index `first`.
-pub fn slice(
+pub(crate) fn slice(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,

@@ -10,7 +10,7 @@ use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
 /// Builds the notification of slots moved since `before`. Returns `None` unless a node has lost all its slots.
-pub fn notice(
+pub(crate) fn notice(
     before: &ClusterFacts,
     now: &ClusterFacts,
     session: &Session,

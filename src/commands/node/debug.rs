@@ -93,7 +93,7 @@ pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
 ///
 /// # Errors
 /// Returns Redis' error if `enable-debug-command` forbids the command.
-pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
+pub(crate) fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     if spec.has(Mark::Debugs) {
         check_allowed("DEBUG", "enable-debug-command", session, host)
     } else {

@@ -6,13 +6,13 @@ use crate::base::num::parse_u64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
-pub use crate::commands::core::session::Follower;
+pub(crate) use crate::commands::core::session::Follower;
 use crate::commands::core::session::{ReplyMode, Session};
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 
 /// The argument of `REPLCONF export` that lets the node choose the RDB version.
-pub const ANY_VERSION: &str = "auto";
+pub(crate) const ANY_VERSION: &str = "auto";
 
 pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else {

@@ -15,10 +15,10 @@ use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
 
 /// The redynamo version.
-pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The commit that the program was built from: see `build.rs`.
-pub const OWN_COMMIT: &str = env!("BUILT_FROM");
+pub(crate) const OWN_COMMIT: &str = env!("BUILT_FROM");
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     if session.is_sentinel {
@@ -140,7 +140,7 @@ const HOTKEYS: Section = Section {
 };
 
 /// Renders the sections named in `asked` (lower case), in Redis' order.
-pub fn render(facts: &Facts, asked: &[String]) -> String {
+pub(crate) fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
     for section in SECTIONS
         .iter()

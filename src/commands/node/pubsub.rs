@@ -12,7 +12,8 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
-pub use crate::commands::core::requests::{Listening, News};
+pub(crate) use crate::commands::core::requests::Listening;
+pub use crate::commands::core::requests::News;
 use crate::commands::core::session::{ClientMode, Session, Subscription};
 use crate::commands::core::spec::{
     ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec,

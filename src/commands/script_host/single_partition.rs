@@ -28,17 +28,17 @@ use super::verify::{Caller, may_call, verify};
 /// The rights and callbacks of a running script.
 pub struct Around<'a> {
     /// The client whose rights apply; `None` for unrestricted access.
-    pub caller: Option<Caller<'a>>,
+    pub(crate) caller: Option<Caller<'a>>,
     /// Whether the node is full, so that the script's first write is rejected if it adds data.
-    pub is_full: bool,
+    pub(crate) is_full: bool,
     /// Decides when the script must stop.
-    pub overseer: Arc<dyn Overseer>,
+    pub(crate) overseer: Arc<dyn Overseer>,
     /// Called after every command, even one that failed or accessed no rows.
-    pub ran: &'a mut dyn FnMut(&Call, &Draft),
+    pub(crate) ran: &'a mut dyn FnMut(&Call, &Draft),
     /// Called after each successful data command, while the draft can still identify that command's changes.
-    pub note: &'a mut dyn FnMut(&Call, &Draft),
+    pub(crate) note: &'a mut dyn FnMut(&Call, &Draft),
     /// Publishes a message from the script, and returns the number of receivers.
-    pub publish: &'a mut dyn FnMut(News) -> usize,
+    pub(crate) publish: &'a mut dyn FnMut(News) -> usize,
 }
 
 /// Why a script was aborted.
@@ -58,9 +58,9 @@ enum End {
 #[derive(Clone, Copy)]
 pub struct What<'a> {
     /// The script, or the library of a function.
-    pub program: &'a Program,
+    pub(crate) program: &'a Program,
     /// The function's name; `None` for a script.
-    pub function: Option<&'a Bytes>,
+    pub(crate) function: Option<&'a Bytes>,
     pub keys: &'a [Bytes],
     /// The arguments after the keys.
     pub args: &'a [Bytes],

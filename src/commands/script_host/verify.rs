@@ -14,15 +14,15 @@ use crate::resp::Reply;
 
 /// The client that a script runs for.
 #[derive(Clone, Copy)]
-pub struct Caller<'a> {
-    pub session: &'a Session,
+pub(crate) struct Caller<'a> {
+    pub(crate) session: &'a Session,
     /// Logs an ACL denial and returns its error message.
-    pub deny: &'a dyn Fn(&Denial) -> String,
+    pub(crate) deny: &'a dyn Fn(&Denial) -> String,
 }
 
 impl Caller<'_> {
     /// Checks that the caller may run `call`. The error is the reply to pass to the script.
-    pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
+    pub(crate) fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
         self.session
             .may(call, db)
             .map_err(|denial| Reply::error((self.deny)(&denial)))
@@ -99,7 +99,7 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
 
 /// The reply of `WAIT` or `WAITAOF` in a script. They do not block there, and no replica has the
 /// script's writes before it ends.
-pub fn unwaited(spec: &Spec) -> Option<Reply> {
+pub(crate) fn unwaited(spec: &Spec) -> Option<Reply> {
     match spec.in_script {
         InScript::DoesNotWait(reply) => Some(reply()),
         _ => None,

@@ -4,7 +4,7 @@ use super::{AboutScripts, RUNS, Script, ScriptCall};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{CommandError, misused};
-pub use crate::commands::core::requests::{AboutFunctions, Policy};
+pub(crate) use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{
     ClusterCall, ClusterFn, Flags, Group, Handler, KeySearch, Keys, Spec,

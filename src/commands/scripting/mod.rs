@@ -3,7 +3,7 @@
 //! A script is a transaction whose commands are not known in advance. This module only parses requests; the server finds the
 //! source and decides where it runs.
 
-pub mod functions;
+pub(crate) mod functions;
 
 use std::ops::Range;
 

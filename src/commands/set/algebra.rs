@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::members_from;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
-pub use crate::commands::core::across::Operation;
+pub(crate) use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{member_of, piece};
@@ -65,7 +65,7 @@ fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
 }
 
 /// Replaces the key's value with a set, given its members' row names. Returns the number of members.
-pub fn replace(
+pub(crate) fn replace(
     draft: &mut Draft,
     key: &[u8],
     names: impl Iterator<Item = Bytes>,
@@ -117,7 +117,7 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Computes a union, intersection or difference in row order. `most` limits the size of an intersection or difference.
-pub fn combine(
+pub(crate) fn combine(
     reader: &mut impl KeyReader,
     keys: &[Bytes],
     operation: Operation,

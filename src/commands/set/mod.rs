@@ -23,7 +23,7 @@ use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Became, Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
-pub use algebra::{Operation, combine, replace};
+pub(crate) use algebra::{Operation, combine};
 
 pub const TABLE: &[Spec] = &[
     write("SADD", "key member [member ...]", sadd)
@@ -195,7 +195,7 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 }
 
 /// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
-pub fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
+pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
     draft.put_element(
         key,
         Kind::Set,

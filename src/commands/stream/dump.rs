@@ -18,7 +18,7 @@ use crate::rdb::write::{
 use crate::rdb::{Item, StreamId};
 
 /// Encodes a stream from its rows in storage order: entries, metadata, groups, consumers, pending entries, producers.
-pub struct StreamEncoder {
+pub(crate) struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
     /// The id at which concurrent writers of the stream diverged. Groups resume there, so that they
@@ -30,7 +30,7 @@ pub struct StreamEncoder {
 
 impl StreamEncoder {
     /// Creates an encoder that uses at most RDB version `newest`.
-    pub fn new(newest: RdbVersion) -> StreamEncoder {
+    pub(crate) fn new(newest: RdbVersion) -> StreamEncoder {
         StreamEncoder {
             writer: StreamWriter::new(newest),
             state: StreamState::default(),
@@ -40,7 +40,7 @@ impl StreamEncoder {
     }
 
     /// Adds the next row. Skips rows of deleted groups, which concurrent changes can leave behind.
-    pub fn add(&mut self, tag: Tag, row: &Element, now: u64) -> Result<(), Fault> {
+    pub(crate) fn add(&mut self, tag: Tag, row: &Element, now: u64) -> Result<(), Fault> {
         if tag != Tag::STREAM_SIDE {
             let fields: Vec<Bytes> = field_texts(&row.text(now)).collect();
             self.writer.entry(Id::of_name(&row.name).into(), &fields);
@@ -129,7 +129,7 @@ impl StreamEncoder {
         Ok(())
     }
 
-    pub fn finish(mut self) -> EncodedValue {
+    pub(crate) fn finish(mut self) -> EncodedValue {
         self.released.sort_by_key(|(order, ..)| *order);
         for (_, group, delivery) in self.released {
             self.state
@@ -144,7 +144,7 @@ impl StreamEncoder {
 }
 
 /// Returns whether the key is a stream that only Redis 8.8's encoding can represent in full.
-pub fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> {
+pub(crate) fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> {
     if view.kind(key)? != Some(Kind::Stream) {
         return Ok(false);
     }
@@ -176,7 +176,7 @@ impl From<StreamId> for Id {
 }
 
 /// Restores a stream to a key that does not exist. With `lacks_counters`, each group's `entries-read` is estimated.
-pub fn restore_stream(
+pub(crate) fn restore_stream(
     draft: &mut Draft,
     key: &[u8],
     items: impl Iterator<Item = Result<Item, CommandError>>,

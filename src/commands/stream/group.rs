@@ -18,17 +18,17 @@ const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;
 const CONSUMER_ROW: u8 = 2;
 /// The rows of idempotent producers: see `producers.rs`.
-pub const WINDOW_ROW: u8 = 4;
-pub const TOTALS_ROW: u8 = 5;
-pub const QUEUE_ROW: u8 = 6;
-pub const PLACE_ROW: u8 = 7;
-pub const MESSAGE_ROW: u8 = 8;
+pub(crate) const WINDOW_ROW: u8 = 4;
+pub(crate) const TOTALS_ROW: u8 = 5;
+pub(crate) const QUEUE_ROW: u8 = 6;
+pub(crate) const PLACE_ROW: u8 = 7;
+pub(crate) const MESSAGE_ROW: u8 = 8;
 
 /// The name of the stream's metadata row.
-pub const LOG: &[u8] = &[LOG_ROW];
+pub(crate) const LOG: &[u8] = &[LOG_ROW];
 
 /// The parsed name of a stream row that is not an entry.
-pub enum SideRow {
+pub(crate) enum SideRow {
     Log,
     Group(Bytes),
     Consumer {
@@ -50,7 +50,7 @@ pub enum SideRow {
 }
 
 impl SideRow {
-    pub fn parse(name: &Bytes) -> Result<SideRow, Fault> {
+    pub(crate) fn parse(name: &Bytes) -> Result<SideRow, Fault> {
         SideRow::read(&mut Reader::new(name.clone()))
             .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
     }
@@ -82,32 +82,32 @@ impl SideRow {
 }
 
 /// The name of a group's row. Groups are in the order of their names.
-pub fn group_row(group: &[u8]) -> Vec<u8> {
+pub(crate) fn group_row(group: &[u8]) -> Vec<u8> {
     [&[GROUP_ROW], group].concat()
 }
 
 /// Returns the row name prefix of a group's consumers.
-pub fn consumer_rows(group: &[u8]) -> Vec<u8> {
+pub(crate) fn consumer_rows(group: &[u8]) -> Vec<u8> {
     rows_of(CONSUMER_ROW, group)
 }
 
 /// Returns whether `name` is the row name of a consumer.
-pub fn is_consumer(name: &[u8]) -> bool {
+pub(crate) fn is_consumer(name: &[u8]) -> bool {
     name.first() == Some(&CONSUMER_ROW)
 }
 
 /// Returns the row name prefix of a group's pending entries.
-pub fn pending_rows(group: &[u8]) -> Vec<u8> {
+pub(crate) fn pending_rows(group: &[u8]) -> Vec<u8> {
     rows_of(PENDING_ROW, group)
 }
 
 /// The name of a pending entry's row.
-pub fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
+pub(crate) fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
     [&pending_rows(group)[..], &id.name()].concat()
 }
 
 /// Returns the index row prefix of a consumer's pending entries.
-pub fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
+pub(crate) fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(group.len() + consumer.len() + 4 + ID_BYTES);
     put_name(&mut name, group);
     put_name(&mut name, consumer);
@@ -115,7 +115,7 @@ pub fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the name prefix for rows of type `first` that belong to the group or producer `owner`.
-pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
+pub(crate) fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
     let mut name = vec![first];
     put_name(&mut name, owner);
     name
@@ -125,24 +125,24 @@ pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
 const RECHECK_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ConsumerGroup {
+pub(crate) struct ConsumerGroup {
     /// Stored in the row's name, not in its value.
-    pub name: Bytes,
+    pub(crate) name: Bytes,
     /// The last id that was delivered.
-    pub last: Id,
+    pub(crate) last: Id,
     /// Redis' `entries-read`: the number of entries added up to `last`, if known.
-    pub read: Option<i64>,
+    pub(crate) read: Option<i64>,
     /// Entries after `last` that were already delivered: for each writer, all its entries up to the given id.
-    pub passed: SmallVec<[(ActorId, Id); 0]>,
+    pub(crate) passed: SmallVec<[(ActorId, Id); 0]>,
     /// No entry before this id is pending, so scans can skip the acknowledged ones.
-    pub pending_from: Id,
+    pub(crate) pending_from: Id,
     /// Deliveries since `pending_from` was computed.
-    pub since: u64,
+    pub(crate) since: u64,
 }
 
 impl ConsumerGroup {
     /// Merges concurrent versions of a group. `parted` is the id after which the replicas' entries may have diverged.
-    pub fn join(sides: &[(ActorId, ConsumerGroup)], parted: Option<Id>) -> ConsumerGroup {
+    pub(crate) fn join(sides: &[(ActorId, ConsumerGroup)], parted: Option<Id>) -> ConsumerGroup {
         let earliest = sides
             .iter()
             .map(|(_, side)| side.last)
@@ -183,7 +183,7 @@ impl ConsumerGroup {
     }
 
     /// Whether an entry that `writer` added was delivered.
-    pub fn has_passed(&self, id: Id, writer: ActorId) -> bool {
+    pub(crate) fn has_passed(&self, id: Id, writer: ActorId) -> bool {
         id <= self.last
             || self
                 .passed
@@ -192,7 +192,7 @@ impl ConsumerGroup {
     }
 
     /// Advances the group to `id`, the next entry after `last`. `len` is the stream's length.
-    pub fn advance(&mut self, id: Id, log: &Log, len: u64) {
+    pub(crate) fn advance(&mut self, id: Id, log: &Log, len: u64) {
         // Redis 7.2 ignores a deletion just before this entry, and therefore undercounts.
         let from = if version::is_7_2() { id } else { self.last };
         self.read = match self.read {
@@ -209,7 +209,7 @@ impl ConsumerGroup {
     }
 
     /// Returns the number of undelivered entries, if known.
-    pub fn lag(&self, log: &Log, len: u64) -> Option<i64> {
+    pub(crate) fn lag(&self, log: &Log, len: u64) -> Option<i64> {
         let added = i64::try_from(log.added).unwrap_or(i64::MAX);
         match self.read {
             _ if added == 0 || len == 0 => Some(0),
@@ -223,18 +223,18 @@ impl ConsumerGroup {
     }
 
     /// Lowers `pending_from` to include a newly pending entry.
-    pub fn hold(&mut self, id: Id) {
+    pub(crate) fn hold(&mut self, id: Id) {
         self.pending_from = id.min(self.pending_from);
     }
 
     /// Counts deliveries, and returns whether `pending_from` is due to be recomputed.
-    pub fn is_recheck_due(&mut self, delivered: usize) -> bool {
+    pub(crate) fn is_recheck_due(&mut self, delivered: usize) -> bool {
         self.since = self.since.saturating_add(delivered as u64);
         self.since >= RECHECK_AFTER
     }
 
     /// Encodes the group's row value.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         [self.last, self.pending_from]
             .into_iter()
@@ -252,7 +252,7 @@ impl ConsumerGroup {
     }
 
     /// Reads what [`ConsumerGroup::to_bytes`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<ConsumerGroup> {
+    pub(crate) fn read(reader: &mut Reader) -> Decoded<ConsumerGroup> {
         let (last, pending_from, since) = (Id::read(reader)?, Id::read(reader)?, reader.varint()?);
         let read = read_optional(reader)?;
         let mut passed = SmallVec::new();
@@ -289,7 +289,7 @@ impl Consumer {
     }
 
     /// Encodes the consumer's row value.
-    pub fn to_bytes(self) -> Vec<u8> {
+    pub(crate) fn to_bytes(self) -> Vec<u8> {
         let mut out = Vec::new();
         put_varint(&mut out, self.seen);
         put_optional(&mut out, self.active);
@@ -307,27 +307,27 @@ impl Consumer {
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PendingEntry {
+pub(crate) struct PendingEntry {
     /// The owning consumer; `None` after `XNACK`.
-    pub consumer: Option<Bytes>,
+    pub(crate) consumer: Option<Bytes>,
     /// The last delivery time, in milliseconds since the epoch.
-    pub delivered: u64,
+    pub(crate) delivered: u64,
     /// The delivery count.
-    pub times: u64,
+    pub(crate) times: u64,
 }
 
 impl PendingEntry {
     /// The maximum delivery count.
-    pub const MOST_TIMES: u64 = i64::MAX as u64;
+    pub(crate) const MOST_TIMES: u64 = i64::MAX as u64;
 
     /// Increments a delivery count, saturating at the maximum.
-    pub fn once_more(times: u64) -> u64 {
+    pub(crate) fn once_more(times: u64) -> u64 {
         times.saturating_add(1).min(Self::MOST_TIMES)
     }
 
     /// Encodes the row value. It starts with the consumer's name, from which the index row is derived. A released entry has an
     /// empty name and an extra trailing byte, which 0.2.0 ignores.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let consumer = self.consumer.as_deref().unwrap_or_default();
         let mut out = Vec::with_capacity(consumer.len() + 12);
         put_name(&mut out, consumer);
@@ -338,7 +338,7 @@ impl PendingEntry {
     }
 
     /// Reads what [`PendingEntry::to_bytes`] wrote.
-    pub fn read(reader: &mut Reader) -> Decoded<PendingEntry> {
+    pub(crate) fn read(reader: &mut Reader) -> Decoded<PendingEntry> {
         let len = reader.u16()?;
         let consumer = reader.take(len.into())?;
         let (delivered, times) = (reader.varint()?, reader.varint()?);

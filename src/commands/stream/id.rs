@@ -10,7 +10,7 @@ use crate::commands::CommandError;
 use crate::resp::Reply;
 
 /// The length of an id in a row name.
-pub const ID_BYTES: usize = 16;
+pub(crate) const ID_BYTES: usize = 16;
 
 /// A stream entry id, with the timestamp in the upper 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -47,7 +47,7 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    pub fn previous(self) -> Option<Id> {
+    pub(crate) fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
 
@@ -57,7 +57,7 @@ impl Id {
     }
 
     /// Decodes the id at the end of a row name.
-    pub fn of_name(name: &[u8]) -> Id {
+    pub(crate) fn of_name(name: &[u8]) -> Id {
         name.last_chunk()
             .map_or(Id::MIN, |raw| Id(u128::from_be_bytes(*raw)))
     }
@@ -74,7 +74,7 @@ impl Id {
     }
 
     /// Parses an id, or `-` for the least and `+` for the greatest.
-    pub fn parse_any(text: &[u8], missing: u64) -> Result<Id, CommandError> {
+    pub(crate) fn parse_any(text: &[u8], missing: u64) -> Result<Id, CommandError> {
         match text {
             b"-" => Ok(Id::MIN),
             b"+" => Ok(Id::MAX),
@@ -83,7 +83,7 @@ impl Id {
     }
 
     /// Parses the start of a range; a `(` prefix makes it exclusive.
-    pub fn parse_from(text: &[u8]) -> Result<Id, CommandError> {
+    pub(crate) fn parse_from(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
             Some(id) => Id::parse(id, 0)?
                 .next()
@@ -93,7 +93,7 @@ impl Id {
     }
 
     /// Parses the end of a range; a `(` prefix makes it exclusive.
-    pub fn parse_until(text: &[u8]) -> Result<Id, CommandError> {
+    pub(crate) fn parse_until(text: &[u8]) -> Result<Id, CommandError> {
         match text.strip_prefix(b"(").filter(|id| !id.is_empty()) {
             Some(id) => Id::parse(id, u64::MAX)?
                 .previous()

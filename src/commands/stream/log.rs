@@ -24,11 +24,11 @@ pub struct Log {
     /// The first entry's id. It is `0-0` if the stream is empty or was merged with an empty version.
     pub first: Id,
     /// The highest id that XDEL removed.
-    pub deleted: Id,
+    pub(crate) deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
     /// The most recent writers, oldest first.
-    pub writers: SmallVec<[Writer; 1]>,
+    pub(crate) writers: SmallVec<[Writer; 1]>,
 }
 
 /// Records when an actor became the stream's writer.
@@ -81,7 +81,7 @@ impl Log {
     }
 
     /// Records `actor` as the current writer, unless it already is.
-    pub fn written_by(&mut self, actor: ActorId) {
+    pub(crate) fn written_by(&mut self, actor: ActorId) {
         if self.writers.last().map(|writer| writer.actor) != Some(actor) {
             self.begin(actor);
         }
@@ -100,12 +100,12 @@ impl Log {
     }
 
     /// Returns whether an entry at or after `id` was deleted, which makes counting from `id` unreliable.
-    pub fn has_gap_behind(&self, id: Id, len: u64) -> bool {
+    pub(crate) fn has_gap_behind(&self, id: Id, len: u64) -> bool {
         len > 0 && self.deleted != Id::MIN && self.first <= self.deleted && id <= self.deleted
     }
 
     /// Returns the number of entries added up to and including `id`, if it can be determined.
-    pub fn added_until(&self, id: Id, len: u64) -> Option<u64> {
+    pub(crate) fn added_until(&self, id: Id, len: u64) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
         }
@@ -123,7 +123,7 @@ impl Log {
     }
 
     /// Encodes the metadata row's value.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
         [self.last, self.first, self.deleted]
             .into_iter()

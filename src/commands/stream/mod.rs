@@ -37,12 +37,12 @@ use crate::model::{Became, Draft, Fault, RowKey, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 pub(super) use changes::stream_changes;
-pub use dump::{StreamEncoder, needs_redis_8, restore_stream};
-pub use id::Id;
-pub use opened::fields;
+pub(crate) use dump::{StreamEncoder, needs_redis_8, restore_stream};
+pub(crate) use id::Id;
+pub(crate) use opened::fields;
 use opened::{Opened, Way, shown};
-pub use producers::automatic_name;
-pub use read::Reading;
+pub(crate) use producers::automatic_name;
+pub(crate) use read::Reading;
 
 pub const TABLE: &[Spec] = &[
     write(

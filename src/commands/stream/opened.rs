@@ -21,18 +21,18 @@ use crate::resp::Reply;
 
 /// A handle to an existing stream.
 #[derive(Debug, Clone)]
-pub struct Opened<'k> {
+pub(crate) struct Opened<'k> {
     pub(super) key: &'k [u8],
     pub(super) held: HeldKind,
     /// The stream's metadata.
-    pub log: Log,
+    pub(crate) log: Log,
     /// The number of entries.
-    pub len: u64,
+    pub(crate) len: u64,
 }
 
 /// The scan direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub(crate) enum Way {
     /// Ascending ids.
     Up,
     /// Descending ids.
@@ -40,7 +40,7 @@ pub enum Way {
 }
 
 /// A lazy, ordered iterator over entries.
-pub type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
+pub(crate) type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
 /// The decoded concurrent versions of a row, each with its writer.
 type Sides<T> = SmallVec<[(ActorId, T); 1]>;
@@ -50,7 +50,7 @@ impl<'k> Opened<'k> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when the key holds something else.
-    pub fn read(reader: &mut impl KeyReader, key: &'k [u8]) -> Result<Option<Self>, Fault> {
+    pub(crate) fn read(reader: &mut impl KeyReader, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = reader.open(key, Kind::Stream)? else {
             return Ok(None);
         };
@@ -66,7 +66,7 @@ impl<'k> Opened<'k> {
 
     /// Opens a stream for writing. If it was written concurrently, moves its groups back to the id
     /// at which the writers diverged.
-    pub fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
+    pub(crate) fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = draft.open(key, Kind::Stream)? else {
             return Ok(None);
         };
@@ -85,7 +85,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Opens a stream for writing, and creates it if it is missing.
-    pub fn begin(draft: &mut Draft, key: &'k [u8]) -> Result<Self, Fault> {
+    pub(crate) fn begin(draft: &mut Draft, key: &'k [u8]) -> Result<Self, Fault> {
         if let Some(stream) = Self::change(draft, key)? {
             return Ok(stream);
         }
@@ -109,7 +109,11 @@ impl<'k> Opened<'k> {
     }
 
     /// Stores the deduplication window for idempotent producers. The default window needs no row.
-    pub fn put_window(&self, draft: &mut Draft, window: IdempotencyWindow) -> Result<(), Fault> {
+    pub(crate) fn put_window(
+        &self,
+        draft: &mut Draft,
+        window: IdempotencyWindow,
+    ) -> Result<(), Fault> {
         if window == IdempotencyWindow::default() {
             return draft.remove_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW]);
         }
@@ -140,13 +144,13 @@ impl<'k> Opened<'k> {
     }
 
     /// Writes the stream's metadata. Must be called after adding or removing entries.
-    pub fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
+    pub(crate) fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Tag::STREAM_SIDE, LOG, self.log.to_bytes().into())
     }
 
     /// Appends an entry. The caller must then call `put_log`.
-    pub fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
+    pub(crate) fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
         // Record the writer first, so that its starting point is the previous last id.
@@ -161,13 +165,17 @@ impl<'k> Opened<'k> {
     }
 
     /// Removes an existing entry. The caller must then call `put_log`.
-    pub fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
+    pub(crate) fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
         self.len = self.len.saturating_sub(1);
         draft.remove_beside(self.key, Kind::Stream.tag(), &id.name())
     }
 
     /// Recomputes the first entry's id. No entry may exist before `from`.
-    pub fn find_first(&mut self, reader: &mut impl KeyReader, from: Id) -> Result<(), Fault> {
+    pub(crate) fn find_first(
+        &mut self,
+        reader: &mut impl KeyReader,
+        from: Id,
+    ) -> Result<(), Fault> {
         let mut first = Id::MIN;
         if self.len > 0 {
             self.walk(reader, (from, Id::MAX), Way::Up, 1, |id, _| {
@@ -180,12 +188,16 @@ impl<'k> Opened<'k> {
     }
 
     /// An entry, if it is there.
-    pub fn entry(&self, reader: &mut impl KeyReader, id: Id) -> Result<Option<Element>, Fault> {
+    pub(crate) fn entry(
+        &self,
+        reader: &mut impl KeyReader,
+        id: Id,
+    ) -> Result<Option<Element>, Fault> {
         reader.element(self.key, self.held, &id.name())
     }
 
     /// Returns the id of the last existing entry.
-    pub fn last(&self, reader: &mut impl KeyReader) -> Result<Option<Id>, Fault> {
+    pub(crate) fn last(&self, reader: &mut impl KeyReader) -> Result<Option<Id>, Fault> {
         let mut last = None;
         self.walk(reader, (Id::MIN, Id::MAX), Way::Down, 1, |id, _| {
             last = Some(id);
@@ -195,7 +207,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Calls `each` for the entries of an inclusive range until it returns `Break`. `expected` is a hint for the page size.
-    pub fn walk(
+    pub(crate) fn walk(
         &self,
         reader: &mut impl KeyReader,
         (from, until): (Id, Id),
@@ -233,7 +245,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Returns a snapshot iterator over a range of entries.
-    pub fn scroll(
+    pub(crate) fn scroll(
         &self,
         view: &mut View,
         (from, until): (Id, Id),
@@ -250,7 +262,7 @@ impl<'k> Opened<'k> {
     }
 
     /// A group, if it is there.
-    pub fn group(
+    pub(crate) fn group(
         &self,
         reader: &mut impl KeyReader,
         name: &[u8],
@@ -263,7 +275,7 @@ impl<'k> Opened<'k> {
         Ok((!sides.is_empty()).then(joined))
     }
 
-    pub fn put_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
+    pub(crate) fn put_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
         draft.put_beside(
             self.key,
             Tag::STREAM_SIDE,
@@ -273,7 +285,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Every group by name.
-    pub fn groups(&self, reader: &mut impl KeyReader) -> Result<Vec<ConsumerGroup>, Fault> {
+    pub(crate) fn groups(&self, reader: &mut impl KeyReader) -> Result<Vec<ConsumerGroup>, Fault> {
         let groups = self.groups_by_side(reader)?.into_iter();
         Ok(groups
             .map(|(name, sides)| ConsumerGroup {
@@ -303,7 +315,11 @@ impl<'k> Opened<'k> {
     }
 
     /// Removes a group with its consumers and pending entries.
-    pub fn remove_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
+    pub(crate) fn remove_group(
+        &self,
+        draft: &mut Draft,
+        group: &ConsumerGroup,
+    ) -> Result<(), Fault> {
         for rows in [consumer_rows(&group.name), pending_rows(&group.name)] {
             self.remove_rows(draft, &rows)?;
         }
@@ -321,7 +337,7 @@ impl<'k> Opened<'k> {
         })
     }
 
-    pub fn consumer(
+    pub(crate) fn consumer(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -338,7 +354,7 @@ impl<'k> Opened<'k> {
             .reduce(Consumer::join))
     }
 
-    pub fn put_consumer(
+    pub(crate) fn put_consumer(
         &self,
         draft: &mut Draft,
         group: &ConsumerGroup,
@@ -350,7 +366,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Removes a consumer and its pending entries. Returns the number of those entries.
-    pub fn remove_consumer(
+    pub(crate) fn remove_consumer(
         &self,
         draft: &mut Draft,
         group: &ConsumerGroup,
@@ -373,7 +389,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Returns a group's consumers, sorted by name.
-    pub fn consumers(
+    pub(crate) fn consumers(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -397,7 +413,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Returns the group's pending entry for `id`, if any.
-    pub fn pending(
+    pub(crate) fn pending(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -412,7 +428,7 @@ impl<'k> Opened<'k> {
         row.map(|row| pending_of(&row, reader.now())).transpose()
     }
 
-    pub fn put_pending(
+    pub(crate) fn put_pending(
         &self,
         draft: &mut Draft,
         group: &ConsumerGroup,
@@ -427,7 +443,7 @@ impl<'k> Opened<'k> {
         )
     }
 
-    pub fn remove_pending(
+    pub(crate) fn remove_pending(
         &self,
         draft: &mut Draft,
         group: &ConsumerGroup,
@@ -437,7 +453,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Returns a group's lowest pending id, or `Id::MAX` if there is none.
-    pub fn first_pending(
+    pub(crate) fn first_pending(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -449,7 +465,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Returns a group's lowest and highest pending ids, if any.
-    pub fn pending_ends(
+    pub(crate) fn pending_ends(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -475,7 +491,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Creates or updates a consumer: sets its seen time and, if it `got` entries, its active time.
-    pub fn note_consumer(
+    pub(crate) fn note_consumer(
         &self,
         draft: &mut Draft,
         group: &ConsumerGroup,
@@ -527,7 +543,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Counts a consumer's pending entries.
-    pub fn count_owned(
+    pub(crate) fn count_owned(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -542,7 +558,7 @@ impl<'k> Opened<'k> {
     }
 
     /// How many pending entries of a group have no consumer.
-    pub fn count_released(
+    pub(crate) fn count_released(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -565,7 +581,7 @@ impl<'k> Opened<'k> {
     }
 
     /// How many entries are pending in a group.
-    pub fn count_pending(
+    pub(crate) fn count_pending(
         &self,
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
@@ -625,7 +641,7 @@ impl<'k> Opened<'k> {
 }
 
 /// Pending entries of a group, or of one of its consumers, a page at a time.
-pub struct PendingPages<'a> {
+pub(crate) struct PendingPages<'a> {
     group: &'a ConsumerGroup,
     consumer: Option<&'a [u8]>,
     next: Option<Id>,
@@ -634,7 +650,7 @@ pub struct PendingPages<'a> {
 
 impl<'a> PendingPages<'a> {
     /// Starts at `from`. `expected` is a hint for the page size.
-    pub fn new(
+    pub(crate) fn new(
         group: &'a ConsumerGroup,
         consumer: Option<&'a Bytes>,
         from: Id,
@@ -650,7 +666,7 @@ impl<'a> PendingPages<'a> {
     }
 
     /// The next page; none at the end.
-    pub fn next(
+    pub(crate) fn next(
         &mut self,
         reader: &mut impl KeyReader,
         stream: &Opened,
@@ -745,12 +761,12 @@ fn behind(begin: &[u8]) -> Vec<u8> {
 }
 
 /// Renders an entry as replies. Concurrent entries with the same id are all returned, in dot order.
-pub fn shown(id: Id, entry: &Element, now: u64) -> impl Iterator<Item = Reply> {
+pub(crate) fn shown(id: Id, entry: &Element, now: u64) -> impl Iterator<Item = Reply> {
     shown_by(id, entry, now, |_| true)
 }
 
 /// Like [`shown`], but only for the versions whose writer satisfies `by`.
-pub fn shown_by(
+pub(crate) fn shown_by(
     id: Id,
     entry: &Element,
     now: u64,
@@ -768,7 +784,7 @@ pub fn shown_by(
 }
 
 /// Decodes an entry into alternating fields and values.
-pub fn fields(data: &Bytes) -> Vec<Reply> {
+pub(crate) fn fields(data: &Bytes) -> Vec<Reply> {
     field_texts(data).map(Reply::Bulk).collect()
 }
 

@@ -35,20 +35,20 @@ const SWEPT: usize = 3;
 /// The producers of an opened stream.
 pub(super) struct Producers<'s> {
     stream: &'s Opened<'s>,
-    pub window: IdempotencyWindow,
-    pub totals: Totals,
+    pub(crate) window: IdempotencyWindow,
+    pub(crate) totals: Totals,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
-    pub added: u64,
-    pub duplicates: u64,
+    pub(crate) added: u64,
+    pub(crate) duplicates: u64,
     /// The producer at which the next sweep begins.
     sweep_from: Bytes,
 }
 
 impl<'s> Producers<'s> {
-    pub fn of(reader: &mut impl KeyReader, stream: &'s Opened<'s>) -> Result<Self, Fault> {
+    pub(crate) fn of(reader: &mut impl KeyReader, stream: &'s Opened<'s>) -> Result<Self, Fault> {
         Ok(Producers {
             stream,
             window: read_row(reader, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
@@ -57,7 +57,7 @@ impl<'s> Producers<'s> {
     }
 
     /// Returns the entry id of a producer's message, if the message is still in the deduplication window.
-    pub fn find(
+    pub(crate) fn find(
         &self,
         reader: &mut impl KeyReader,
         producer: &[u8],
@@ -73,7 +73,7 @@ impl<'s> Producers<'s> {
     }
 
     /// Records a new message, for which [`Producers::find`] returned `None`.
-    pub fn record(
+    pub(crate) fn record(
         &mut self,
         draft: &mut Draft,
         producer: &[u8],
@@ -100,14 +100,14 @@ impl<'s> Producers<'s> {
         self.put_totals(draft)
     }
 
-    pub fn put_totals(&self, draft: &mut Draft) -> Result<(), Fault> {
+    pub(crate) fn put_totals(&self, draft: &mut Draft) -> Result<(), Fault> {
         let mut data = pair(self.totals.added, self.totals.duplicates);
         data.extend_from_slice(&self.totals.sweep_from);
         self.put(draft, &[TOTALS_ROW], data)
     }
 
     /// How many producers have messages within the window, and how many such messages there are.
-    pub fn count(&self, reader: &mut impl KeyReader) -> Result<(u64, u64), Fault> {
+    pub(crate) fn count(&self, reader: &mut impl KeyReader) -> Result<(u64, u64), Fault> {
         let (mut producers, mut messages, now) = (BTreeSet::new(), 0, reader.now());
         self.stream.beside(
             reader,
@@ -298,7 +298,7 @@ pub(super) fn is_recent(id: Id, window: IdempotencyWindow, now: u64) -> bool {
 }
 
 /// Computes the message id for `IDMPAUTO`, independent of field order. It must match Redis' hash, which RDB files contain.
-pub fn automatic_name(fields: &[Bytes]) -> Bytes {
+pub(crate) fn automatic_name(fields: &[Bytes]) -> Bytes {
     let (mut sums, mut parity) = ([0u64; 2], 0u128);
     let halves = |hash: u128| [hash as u64, (hash >> 64) as u64];
     for [field, value] in fields.as_chunks::<2>().0 {

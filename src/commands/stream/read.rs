@@ -19,16 +19,16 @@ use crate::resp::Reply;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reading<'a> {
+pub(crate) struct Reading<'a> {
     /// The position of the first key. One id per key follows the keys.
-    pub at: usize,
+    pub(crate) at: usize,
     /// How many streams there are.
-    pub streams: usize,
+    pub(crate) streams: usize,
     /// For how long to wait for entries, if at all.
-    pub block: Option<BlockTimeout>,
+    pub(crate) block: Option<BlockTimeout>,
     args: &'a [Bytes],
     /// Group and consumer.
-    pub group: Option<(&'a Bytes, &'a Bytes)>,
+    pub(crate) group: Option<(&'a Bytes, &'a Bytes)>,
     /// Maximum number of entries per stream.
     count: u64,
     no_ack: bool,
@@ -37,7 +37,7 @@ pub struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    pub fn parse(call: &Call<'a>) -> Result<Reading<'a>, CommandError> {
+    pub(crate) fn parse(call: &Call<'a>) -> Result<Reading<'a>, CommandError> {
         let (args, of_group) = (call.args, call.spec.name == "XREADGROUP");
         let mut asked = Reading {
             at: 0,
@@ -106,12 +106,12 @@ impl<'a> Reading<'a> {
     }
 
     /// The error if the stream at `key` lacks the reader's group.
-    pub fn no_group(key: &[u8], group: &[u8]) -> CommandError {
+    pub(crate) fn no_group(key: &[u8], group: &[u8]) -> CommandError {
         no_group(key, group, IN_READING)
     }
 
     /// Yields each key with its unparsed id argument.
-    pub fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
+    pub(crate) fn each(&self) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> + use<'a> {
         let (keys, ids) = self
             .args
             .get(self.at..)

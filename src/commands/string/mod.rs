@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub use self::set::SetAll;
+pub(crate) use self::set::SetAll;
 use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};

@@ -45,18 +45,18 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// The arguments of `MSETEX`.
-pub struct SetAll<'a> {
+pub(crate) struct SetAll<'a> {
     /// Keys with their values.
-    pub pairs: &'a [[Bytes; 2]],
+    pub(crate) pairs: &'a [[Bytes; 2]],
     /// True if all keys must exist (`XX`), false if none may exist (`NX`).
-    pub must_exist: Option<bool>,
+    pub(crate) must_exist: Option<bool>,
     /// The expiry of all keys.
-    pub ttl: Ttl,
+    pub(crate) ttl: Ttl,
 }
 
 impl<'a> SetAll<'a> {
     /// Parses `MSETEX`, resolving a relative expiry against `now`.
-    pub fn parse(call: &Call<'a>, now: u64) -> Result<SetAll<'a>, CommandError> {
+    pub(crate) fn parse(call: &Call<'a>, now: u64) -> Result<SetAll<'a>, CommandError> {
         let words = pair_words(call.arg(1)).ok_or("ERR invalid numkeys value")?;
         let mut rest = call.cursor(2);
         let pairs = rest

@@ -26,7 +26,7 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 /// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
-pub const DOTTED: &[Spec] = &[
+pub(crate) const DOTTED: &[Spec] = &[
     dotted(GET, "DYNAMO.GET"),
     dotted(PUT, "DYNAMO.PUT"),
     dotted(DEL, "DYNAMO.DEL"),

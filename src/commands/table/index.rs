@@ -79,7 +79,7 @@ fn hash(name: &[u8]) -> u64 {
 
 /// Returns a command's index in [`everything`]. Declarations are static, so their addresses identify them.
 #[inline]
-pub fn place(spec: &Spec) -> Option<usize> {
+pub(crate) fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
     let address = |spec: &Spec| std::ptr::from_ref(spec).addr();
     PLACES

@@ -6,8 +6,9 @@ mod prefix;
 
 use bytes::Bytes;
 
-pub use self::index::place;
-pub use self::prefix::{Prefixed, inner_at};
+pub(crate) use self::index::place;
+pub use self::prefix::Prefixed;
+pub(crate) use self::prefix::inner_at;
 use super::core::across::KeyByKey;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::{Across, Handler, Keys, Spec};
@@ -49,12 +50,12 @@ pub fn all() -> impl Iterator<Item = &'static Spec> + Clone {
 }
 
 /// Looks up a command by name, ignoring case.
-pub fn find(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
     index::commands().find(name)
 }
 
 /// Looks up a subcommand by name, ignoring case.
-pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
+fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
     container
         .children
         .iter()
@@ -75,7 +76,7 @@ pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 }
 
 /// Looks up the command or subcommand in `args`, without checking the argument count.
-pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+pub(crate) fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = args
         .first()
         .and_then(|name| find(name))

@@ -85,7 +85,7 @@ fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
 }
 
 /// Returns the wrapped command's position, even if that command is unknown.
-pub fn inner_at(call: &Call) -> Option<usize> {
+pub(crate) fn inner_at(call: &Call) -> Option<usize> {
     let Handler::Prefix(options) = call.spec.run else {
         return None;
     };

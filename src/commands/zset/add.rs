@@ -15,7 +15,7 @@ const NO_NUMBER: &str = "ERR resulting score is not a number (NaN)";
 
 /// The options of `ZADD`.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Conditions {
+pub(crate) struct Conditions {
     /// Only add new members.
     nx: bool,
     /// Only update existing members.
@@ -32,7 +32,7 @@ pub struct Conditions {
 
 impl Conditions {
     /// Consumes the leading options.
-    pub fn parse(rest: &mut Cursor) -> Conditions {
+    pub(crate) fn parse(rest: &mut Cursor) -> Conditions {
         let mut asked = Conditions::default();
         loop {
             if rest.take("NX") {
@@ -54,7 +54,7 @@ impl Conditions {
     }
 
     /// Parses the options of GEOADD, a subset of those of ZADD.
-    pub fn parse_for_places(rest: &mut Cursor) -> Result<Conditions, CommandError> {
+    pub(crate) fn parse_for_places(rest: &mut Cursor) -> Result<Conditions, CommandError> {
         let mut asked = Conditions::default();
         loop {
             if rest.take("NX") {
@@ -100,7 +100,7 @@ impl Conditions {
     }
 }
 
-pub fn zadd(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zadd(call: &Call, draft: &mut Draft) -> Answer {
     let mut rest = call.cursor(2);
     let asked = Conditions::parse(&mut rest);
     let pairs = rest.rest();
@@ -119,7 +119,12 @@ pub fn zadd(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// Writes scores. Replies with the number of new members, plus the changed members with `CH`.
-pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Conditions) -> Answer {
+pub(crate) fn add(
+    draft: &mut Draft,
+    key: &[u8],
+    scored: &[(f64, &Bytes)],
+    asked: Conditions,
+) -> Answer {
     draft.begin(key, Kind::Zset)?;
     let mut added = 0;
     let mut changed = 0;
@@ -141,7 +146,7 @@ pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Condi
 }
 
 /// The keyspace event of a `ZADD`.
-pub fn added(call: &Call) -> &'static str {
+pub(crate) fn added(call: &Call) -> &'static str {
     if Conditions::parse(&mut call.cursor(2)).increment {
         "zincr"
     } else {
@@ -149,7 +154,7 @@ pub fn added(call: &Call) -> &'static str {
     }
 }
 
-pub fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
     // Redis parses `ZINCRBY` like `ZADD`, so an option name in place of the increment is a syntax error.
     if ["NX", "XX", "GT", "LT", "CH", "INCR"]
         .iter()

@@ -306,15 +306,15 @@ fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<HeldKind>, Fau
     }
 }
 
-pub fn zunion(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zunion(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Union)
 }
 
-pub fn zinter(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zinter(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Inter)
 }
 
-pub fn zdiff(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zdiff(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Diff)
 }
 
@@ -324,7 +324,7 @@ fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     Ok(shown(asked.combine(view, operation)?, with_scores))
 }
 
-pub fn zintercard(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zintercard(call: &Call, view: &mut View) -> Answer {
     let asked = Asked::parse(call, 1, Operation::Inter, Answers::Count, view)?;
     Ok(Reply::Int(
         asked.combine(view, Operation::Inter)?.len() as i64
@@ -332,7 +332,10 @@ pub fn zintercard(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Computes the members that `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE` stores.
-pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
+pub(crate) fn to_store(
+    call: &Call,
+    reader: &mut impl KeyReader,
+) -> Result<Vec<Scored>, CommandError> {
     let operation = match call.spec.name {
         "ZUNIONSTORE" => Operation::Union,
         "ZINTERSTORE" => Operation::Inter,
@@ -341,7 +344,7 @@ pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>,
     Asked::parse(call, 2, operation, Answers::Stored, reader)?.combine(reader, operation)
 }
 
-pub fn store(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn store(call: &Call, draft: &mut Draft) -> Answer {
     let members = to_store(call, draft)?;
     Ok(replace(draft, call.arg(1), &members)?)
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::base::kind::{Kind, Tag};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
-pub use crate::commands::elements::scored::{Scored, place_at, score_of};
+pub(crate) use crate::commands::elements::scored::{Scored, place_at, score_of};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
 use crate::model::key_reader::{HeldKind, NEAR, PAGE, Span};
 use crate::model::score::to_value;
@@ -31,22 +31,22 @@ type Elements = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
 /// A range of the score index, with a direction, offset and limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RankWindow {
+pub(crate) struct RankWindow {
     /// The inclusive lower bound in the score index.
-    pub from: Bytes,
+    pub(crate) from: Bytes,
     /// The exclusive upper bound; `None` for unbounded.
-    pub to: Option<Bytes>,
+    pub(crate) to: Option<Bytes>,
     /// Whether to read in descending order.
-    pub back: bool,
+    pub(crate) back: bool,
     /// The number of members to skip.
-    pub skip: u64,
+    pub(crate) skip: u64,
     /// The maximum number of members to return.
-    pub take: u64,
+    pub(crate) take: u64,
 }
 
 impl RankWindow {
     /// Selects the `take` lowest members, or the highest if `back` is set.
-    pub fn end(back: bool, take: u64) -> RankWindow {
+    pub(crate) fn end(back: bool, take: u64) -> RankWindow {
         RankWindow {
             from: Bytes::new(),
             to: None,
@@ -57,7 +57,7 @@ impl RankWindow {
     }
 
     /// Returns the members in the requested order.
-    pub fn read(
+    pub(crate) fn read(
         mut self,
         reader: &mut impl KeyReader,
         key: &[u8],
@@ -97,7 +97,13 @@ impl RankWindow {
     }
 
     /// Returns the members as a reply, which is streamed if large.
-    pub fn show(self, view: &mut View, key: &[u8], held: HeldKind, with_scores: bool) -> Answer {
+    pub(crate) fn show(
+        self,
+        view: &mut View,
+        key: &[u8],
+        held: HeldKind,
+        with_scores: bool,
+    ) -> Answer {
         let few = RankWindow {
             take: self.take.min(READ_AT_ONCE + 1),
             ..self.clone()
@@ -196,7 +202,7 @@ impl RankWindow {
 }
 
 /// Replaces the key's value with a sorted set. Replies with the number of members.
-pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Reply, Fault> {
+pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Reply, Fault> {
     draft.remove(key)?;
     if !members.is_empty() {
         draft.begin(key, Kind::Zset)?;
@@ -209,7 +215,7 @@ pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Repl
 }
 
 /// Members in order, with or without their scores.
-pub fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
+pub(crate) fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
     if with_scores {
         Reply::Pairs(members.into_iter().map(Scored::pair).collect())
     } else {

@@ -25,12 +25,16 @@ use crate::commands::core::call::int_reply;
 use crate::model::{Became, Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-pub use add::{Conditions, add};
-pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
+pub(crate) use add::{Conditions, add};
+pub use members::score;
+pub(crate) use members::{RankWindow, Scored, place_at, replace, score_of};
 pub use table::TABLE;
 
 /// The members that a `STORE` command writes, computed from copies of its sources.
-pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
+pub(crate) fn to_store(
+    call: &Call,
+    reader: &mut impl KeyReader,
+) -> Result<Vec<Scored>, CommandError> {
     match call.spec.name {
         "ZRANGESTORE" => range::to_store(call, reader),
         _ => algebra::to_store(call, reader),

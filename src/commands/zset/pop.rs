@@ -10,11 +10,11 @@ use crate::commands::elements::{Draw, draw, drawn, name_of, positive};
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-pub fn zpopmin(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zpopmin(call: &Call, draft: &mut Draft) -> Answer {
     pop_end(call, draft, false)
 }
 
-pub fn zpopmax(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zpopmax(call: &Call, draft: &mut Draft) -> Answer {
     pop_end(call, draft, true)
 }
 
@@ -37,7 +37,7 @@ fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
 }
 
 /// Pops up to `count` members from one end. Returns `None` if the key does not exist.
-pub fn pop(
+pub(crate) fn pop(
     draft: &mut Draft,
     key: &[u8],
     max: bool,
@@ -55,18 +55,18 @@ pub fn pop(
 
 /// The parsed arguments of `ZMPOP`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Popping<'a> {
+pub(crate) struct Popping<'a> {
     /// Members are popped from the first key that exists.
-    pub keys: &'a [Bytes],
+    pub(crate) keys: &'a [Bytes],
     /// Whether to pop the highest scores.
-    pub max: bool,
+    pub(crate) max: bool,
     /// The maximum number of members to pop.
-    pub count: u64,
+    pub(crate) count: u64,
 }
 
 impl<'a> Popping<'a> {
     /// `numkeys key [key ...] <MIN | MAX> [COUNT count]`, from argument `at` on.
-    pub fn parse(call: &Call<'a>, at: usize) -> Result<Popping<'a>, CommandError> {
+    pub(crate) fn parse(call: &Call<'a>, at: usize) -> Result<Popping<'a>, CommandError> {
         let above_zero = |arg: &Bytes| {
             int(arg)
                 .ok()
@@ -100,7 +100,7 @@ impl<'a> Popping<'a> {
     }
 
     /// Pops from the first existing key. Returns `None` if no key exists.
-    pub fn run(&self, draft: &mut Draft) -> Result<Option<Reply>, CommandError> {
+    pub(crate) fn run(&self, draft: &mut Draft) -> Result<Option<Reply>, CommandError> {
         for key in self.keys {
             if let Some(popped) = pop(draft, key, self.max, self.count)? {
                 let pairs = popped
@@ -118,7 +118,7 @@ impl<'a> Popping<'a> {
 }
 
 /// The name of the keyspace event of `ZMPOP` or `BZMPOP`.
-pub fn popped(call: &Call) -> &'static str {
+pub(crate) fn popped(call: &Call) -> &'static str {
     let end = call
         .spec
         .keys
@@ -132,13 +132,13 @@ pub fn popped(call: &Call) -> &'static str {
     }
 }
 
-pub fn zmpop(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zmpop(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Popping::parse(call, 1)?
         .run(draft)?
         .unwrap_or(Reply::NilArray))
 }
 
-pub fn zrandmember(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrandmember(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let count = call.args.get(2).map(|arg| drawn(arg)).transpose()?;
     let with_scores = match call.args.get(3) {

@@ -269,7 +269,7 @@ fn score_edge(arg: &Bytes) -> Option<(f64, bool)> {
 }
 
 /// The parsed arguments of `ZRANGE` and related commands.
-pub struct Asked {
+pub(crate) struct Asked {
     range: Range,
     back: bool,
     limit: (i64, i64),
@@ -333,27 +333,27 @@ impl Asked {
     }
 }
 
-pub fn zrange(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrange(call: &Call, view: &mut View) -> Answer {
     show(call, view, None)
 }
 
-pub fn zrevrange(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrevrange(call: &Call, view: &mut View) -> Answer {
     show(call, view, Some((By::Rank, true)))
 }
 
-pub fn zrangebyscore(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrangebyscore(call: &Call, view: &mut View) -> Answer {
     show(call, view, Some((By::Score, false)))
 }
 
-pub fn zrevrangebyscore(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrevrangebyscore(call: &Call, view: &mut View) -> Answer {
     show(call, view, Some((By::Score, true)))
 }
 
-pub fn zrangebylex(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrangebylex(call: &Call, view: &mut View) -> Answer {
     show(call, view, Some((By::Member, false)))
 }
 
-pub fn zrevrangebylex(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zrevrangebylex(call: &Call, view: &mut View) -> Answer {
     show(call, view, Some((By::Member, true)))
 }
 
@@ -376,20 +376,23 @@ fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
 }
 
 /// What ZRANGESTORE writes.
-pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
+pub(crate) fn to_store(
+    call: &Call,
+    reader: &mut impl KeyReader,
+) -> Result<Vec<Scored>, CommandError> {
     Asked::parse(call, 2, None, true)?.read(reader, call.arg(2))
 }
 
-pub fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {
     let members = to_store(call, draft)?;
     Ok(replace(draft, call.arg(1), &members)?)
 }
 
-pub fn zcount(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zcount(call: &Call, view: &mut View) -> Answer {
     count(call, view, By::Score)
 }
 
-pub fn zlexcount(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn zlexcount(call: &Call, view: &mut View) -> Answer {
     count(call, view, By::Member)
 }
 
@@ -402,15 +405,15 @@ fn count(call: &Call, view: &mut View, by: By) -> Answer {
     Ok(Reply::Int(count.unwrap_or(0) as i64))
 }
 
-pub fn zremrangebyrank(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zremrangebyrank(call: &Call, draft: &mut Draft) -> Answer {
     remove(call, draft, By::Rank)
 }
 
-pub fn zremrangebyscore(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zremrangebyscore(call: &Call, draft: &mut Draft) -> Answer {
     remove(call, draft, By::Score)
 }
 
-pub fn zremrangebylex(call: &Call, draft: &mut Draft) -> Answer {
+pub(crate) fn zremrangebylex(call: &Call, draft: &mut Draft) -> Answer {
     remove(call, draft, By::Member)
 }
 

@@ -21,7 +21,7 @@ use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
 /// Of collections of so many rows it is told at once what others have counted in them, and what is removed of that. Of larger
 /// ones the replica keeps it to itself until it is known what others did at the same time: see `replica::apply::seen`.
-pub const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
+pub(crate) const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
@@ -79,7 +79,7 @@ impl Draft<'_> {
     }
 
     /// Replaces the element value that the command read, as HINCRBYFLOAT does: see [`Draft::amend`].
-    pub fn amend_element(
+    pub(crate) fn amend_element(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -101,7 +101,7 @@ impl Draft<'_> {
     }
 
     /// Removes an element that a scan returned, without looking it up again.
-    pub fn remove_found(
+    pub(crate) fn remove_found(
         &mut self,
         key: &[u8],
         held: HeldKind,
@@ -136,7 +136,7 @@ impl Draft<'_> {
     }
 
     /// Inserts or overwrites a metadata row of a collection, such as a stream's consumer group.
-    pub fn put_beside(
+    pub(crate) fn put_beside(
         &mut self,
         key: &[u8],
         tag: Tag,
@@ -149,14 +149,14 @@ impl Draft<'_> {
     }
 
     /// Removes a row written by [`Draft::put_beside`]. The collection must have other rows left.
-    pub fn remove_beside(&mut self, key: &[u8], tag: Tag, name: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn remove_beside(&mut self, key: &[u8], tag: Tag, name: &[u8]) -> Result<(), Fault> {
         self.editor()
             .change(key, tag, name, |edit| edit.clear_out())
     }
 
     /// Adds `by` to an element's integer value (0 if absent), and returns the sum. Concurrent increments on other nodes are
     /// preserved.
-    pub fn increment_element(
+    pub(crate) fn increment_element(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -168,7 +168,7 @@ impl Draft<'_> {
     }
 
     /// Sets or removes an element's own deadline, and returns whether the element exists.
-    pub fn expire_element(
+    pub(crate) fn expire_element(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -228,7 +228,7 @@ impl Draft<'_> {
     }
 
     /// Removes the element's versions in `context`, or replaces them with `put`. Other versions remain as siblings.
-    pub fn resolve_element(
+    pub(crate) fn resolve_element(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -373,7 +373,7 @@ impl Draft<'_> {
 
     /// Removes the versions of type `kind` that `context` covers, leaving other types under `key`. Returns whether data of that
     /// type remains.
-    pub fn remove_kind(
+    pub(crate) fn remove_kind(
         &mut self,
         key: &[u8],
         kind: Kind,

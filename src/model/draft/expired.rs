@@ -9,7 +9,7 @@ use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
     /// Returns the head row keys of the accessed keys that hold expired data.
-    pub fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
+    pub(crate) fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
         let expired = self.rows.iter().filter(|row| {
             has_expired_part(&row.before, self.now())
                 && RowKey::is_head(&row.key)
@@ -21,7 +21,7 @@ impl Draft<'_> {
     }
 
     /// Deletes all expired data of a key returned by [`Draft::expired_keys`].
-    pub fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
+    pub(crate) fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
@@ -34,7 +34,7 @@ impl Draft<'_> {
     }
 
     /// Counts the written keys that had expired but were not deleted yet.
-    pub fn outlived(&self) -> usize {
+    pub(crate) fn outlived(&self) -> usize {
         let changed = self.rows.iter().filter(|row| row.is_changed());
         changed
             .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))

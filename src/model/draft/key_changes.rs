@@ -20,13 +20,13 @@ use crate::model::view::{CellScroll, Fault, RowSource};
 /// The rows of `[from, to)`, and the direction in which they are read.
 #[derive(Clone)]
 pub(super) struct RowRange {
-    pub from: Bytes,
-    pub to: Bytes,
-    pub descends: bool,
+    pub(crate) from: Bytes,
+    pub(crate) to: Bytes,
+    pub(crate) descends: bool,
 }
 
 impl RowRange {
-    pub fn new(from: &Bytes, to: &Bytes, descends: bool) -> RowRange {
+    pub(crate) fn new(from: &Bytes, to: &Bytes, descends: bool) -> RowRange {
         RowRange {
             from: from.clone(),
             to: to.clone(),
@@ -79,7 +79,7 @@ impl RowRange {
 #[derive(Default)]
 pub(super) struct KeyChanges {
     /// Positions of the draft's rows that were loaded or changed since the last update.
-    pub stale: Vec<usize>,
+    pub(crate) stale: Vec<usize>,
     /// The draft's rows that are not empty.
     rows: BTreeMap<Bytes, Arc<Cell>>,
     /// Stored rows that the draft's rows replace, and whether each counts in ranks.
@@ -92,7 +92,7 @@ pub(super) struct KeyChanges {
 
 impl KeyChanges {
     /// Updates the overlay from the draft's rows that are marked stale.
-    pub fn update(&mut self, head: &Bytes, rows: &[Row]) {
+    pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
         // With many stale rows, rebuilding the rank adjustments is cheaper than updating them.
         if self.stale.len() > FEW + self.rows.len() / 8 {
             self.moves.clear();
@@ -144,7 +144,7 @@ impl KeyChanges {
     }
 
     /// Returns the draft's rank adjustments for the rows with the same key and tag as `row`.
-    pub fn moves(&mut self, row: &Bytes) -> &Moves {
+    pub(crate) fn moves(&mut self, row: &Bytes) -> &Moves {
         let (first, end) = RowKey::kin_of(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
             let added = self.rows.range::<Bytes, _>(&first..&end);
@@ -159,12 +159,12 @@ impl KeyChanges {
     }
 
     /// Returns the keys of the draft's non-empty rows.
-    pub fn row_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn row_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.rows.keys()
     }
 
     /// Returns the first `limit` of the draft's rows in `range`.
-    pub fn own_rows(&self, range: &RowRange, limit: usize) -> Vec<(Bytes, Arc<Cell>)> {
+    pub(crate) fn own_rows(&self, range: &RowRange, limit: usize) -> Vec<(Bytes, Arc<Cell>)> {
         if range.is_empty() {
             return Vec::new();
         }
@@ -178,7 +178,12 @@ impl KeyChanges {
     }
 
     /// Adds the draft's rows to a [stored page](KeyChanges::stored_page), and cuts it to `limit` rows.
-    pub fn lay_over(&self, (mut rows, next): RowPage, range: &RowRange, limit: usize) -> RowPage {
+    pub(crate) fn lay_over(
+        &self,
+        (mut rows, next): RowPage,
+        range: &RowRange,
+        limit: usize,
+    ) -> RowPage {
         rows.extend(self.own_rows(&range.until(next.as_ref()), limit.saturating_add(1)));
         rows.sort_by(|a, b| a.0.cmp(&b.0));
         if range.descends {
@@ -190,7 +195,7 @@ impl KeyChanges {
     }
 
     /// Reads stored rows in `range` that the draft has not replaced, until it has at least `limit` or the range ends.
-    pub fn stored_page(
+    pub(crate) fn stored_page(
         &mut self,
         source: &mut dyn RowSource,
         range: &RowRange,
@@ -216,7 +221,7 @@ impl KeyChanges {
     }
 
     /// Lazily merges the draft's `own` rows into an iterator over stored rows.
-    pub fn scroll(
+    pub(crate) fn scroll(
         &self,
         stored: CellScroll,
         own: Vec<(Bytes, Arc<Cell>)>,

@@ -13,7 +13,7 @@ struct AnyRegion {
 }
 
 /// The rows that a draft changed in one region, and the last dot counter that it issued there.
-pub type RegionChanges = (SmallVec<[Changed; 1]>, u64);
+pub(crate) type RegionChanges = (SmallVec<[Changed; 1]>, u64);
 
 /// The regions and databases that a draft may use, and the dot counter of each region.
 pub struct DraftScope {
@@ -50,12 +50,12 @@ impl DraftScope {
         Dot::new(self.context.actor, self.context.counter)
     }
 
-    pub fn actor(&self) -> ActorId {
+    pub(crate) fn actor(&self) -> ActorId {
         self.context.actor
     }
 
     /// Returns whether the draft can access every key of its database.
-    pub fn covers_all(&self) -> bool {
+    pub(crate) fn covers_all(&self) -> bool {
         self.any_region.is_some()
     }
 
@@ -65,7 +65,7 @@ impl DraftScope {
     }
 
     /// Returns whether the draft may select `db`.
-    pub fn reaches(&self, db: Db) -> bool {
+    pub(crate) fn reaches(&self, db: Db) -> bool {
         let databases = self.any_region.as_ref().map_or(0, |any| any.databases);
         db == self.context.region.db || u16::from(db.0) < databases
     }
@@ -90,7 +90,7 @@ impl DraftScope {
 impl Draft<'_> {
     /// Allows a new draft to access any key in its own database or in databases `0..databases`. The row source must implement
     /// [`RowSource::enter`].
-    pub fn in_any_region(mut self, databases: u16) -> Self {
+    pub(crate) fn in_any_region(mut self, databases: u16) -> Self {
         let contexts = BTreeMap::new();
         self.scope.any_region = Some(AnyRegion {
             contexts,
@@ -109,7 +109,7 @@ impl Draft<'_> {
     }
 
     /// Does some work in a database that it [reaches](DraftScope::reaches), and returns to its own whatever the work selects.
-    pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
             self.scope.reaches(db),
             "a pending write accessed a database outside its scope"
@@ -121,7 +121,7 @@ impl Draft<'_> {
     }
 
     /// Like [`RowSource::keys_of`], plus the keys that the draft has accessed. The result may contain absent keys and duplicates.
-    pub fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+    pub(crate) fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         let stored = self.row_source.keys_of(db, most)?;
         let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));
         let heads = heads.filter_map(|row| RowKey::decode(row.key.clone()).ok());
@@ -139,7 +139,7 @@ impl Draft<'_> {
     }
 
     /// Like [`Draft::finish`], for a draft [in any region](Draft::in_any_region). Leaves out regions without a change.
-    pub fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
+    pub(crate) fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
         for row in self.rows.into_rows() {
             let context = self.scope.context_for(&row.key);

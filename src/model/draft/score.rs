@@ -6,7 +6,7 @@ use crate::model::score::{kept, to_value};
 
 impl Draft<'_> {
     /// Passes a member's score to `decide` and writes the result, if any. Returns the previous score.
-    pub fn score_element(
+    pub(crate) fn score_element(
         &mut self,
         key: &[u8],
         name: &[u8],
@@ -23,7 +23,7 @@ impl Draft<'_> {
 
     /// Adds `by` to a member's score (0 if absent), and returns the sum, or `None` if that is NaN. Concurrent increments on other
     /// nodes are preserved.
-    pub fn raise_element(
+    pub(crate) fn raise_element(
         &mut self,
         key: &[u8],
         name: &[u8],

@@ -14,7 +14,7 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
         self.has_read = true;
         let now = self.now();
         if self.row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
@@ -32,7 +32,11 @@ impl Draft<'_> {
 
     /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
     /// like [`Draft::amend`]. For a long string, only the writes are stored and replicated.
-    pub fn write_into(&mut self, key: &[u8], writes: &[(usize, Bytes)]) -> Result<usize, Fault> {
+    pub(crate) fn write_into(
+        &mut self,
+        key: &[u8],
+        writes: &[(usize, Bytes)],
+    ) -> Result<usize, Fault> {
         let old = self.string(key)?.unwrap_or_default();
         let ends = writes.iter().map(|(offset, bytes)| offset + bytes.len());
         let len = ends.fold(old.len(), usize::max);

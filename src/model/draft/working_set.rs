@@ -7,13 +7,13 @@ mod collection_rows;
 mod removal_dot;
 mod savepoint;
 
-pub use self::savepoint::Became;
+pub(crate) use self::savepoint::Became;
 use self::savepoint::Savepoint;
 use super::*;
 
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
-pub struct WorkingSet {
+pub(crate) struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
     /// Maps row keys to indexes in `rows`. Built only when there are many rows.
     places: BTreeMap<Bytes, usize>,
@@ -194,7 +194,7 @@ impl WorkingSet {
     }
 
     /// Returns the head row keys of the collections that the draft has changed.
-    pub fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
         let heads = self.rows.iter().filter(|row| row.collections.is_some());
         heads.map(|head| &head.key)
     }
@@ -209,7 +209,7 @@ impl WorkingSet {
 impl RowEditor<'_> {
     /// Deletes the versions that an earlier attempt of the same command wrote, except increments. The versions that the attempt
     /// superseded stay superseded, and are listed again for replicas that missed it.
-    pub fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
+    pub(crate) fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {
             let at = self.locate_row(key.clone())?;

@@ -227,7 +227,7 @@ impl Backups {
         let count = rows.len();
         self.core
             .coordinator
-            .throttle
+            .throttle()
             .take_rows(Work::Repair, count, 0)
             .await;
         let replace = restore.how == Return::Replace;

@@ -121,7 +121,7 @@ impl Backups {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
         self.core
             .coordinator
-            .throttle
+            .throttle()
             .take_rows(Work::Repair, rows.len(), bytes)
             .await;
         let partitions = self.core.replica().partitions();
@@ -201,7 +201,7 @@ impl Backups {
         let mut fewest = usize::MAX;
         let mut progressed = Instant::now();
         while progressed.elapsed() < timeouts::node::RESTORE_HANDOFF {
-            let view = self.core.coordinator.view.load_full();
+            let view = self.core.coordinator.view().load_full();
             let held = self
                 .core
                 .replica()
@@ -237,7 +237,7 @@ impl Backups {
                 .map(|(region, _)| region)
                 .collect();
             regions = &regions - &done;
-            let view = self.core.coordinator.view.load_full();
+            let view = self.core.coordinator.view().load_full();
             if regions.is_empty()
                 && self
                     .core

@@ -19,19 +19,19 @@ use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackupCoverage {
+pub(crate) struct BackupCoverage {
     /// Whether fewer files are missing than a write quorum. `None` if that depends on unreachable nodes, or if files in
     /// data directories have no manifest.
-    pub complete: Option<bool>,
+    pub(crate) complete: Option<bool>,
     /// The nodes that have no file in it.
-    pub missing: Vec<String>,
+    pub(crate) missing: Vec<String>,
     /// The nodes that may have their file in their data directory, and do not answer.
-    pub unreachable: Vec<String>,
+    pub(crate) unreachable: Vec<String>,
 }
 
 impl BackupCoverage {
     /// Describes the missing files, for use in a message.
-    pub fn gaps(&self) -> String {
+    pub(crate) fn gaps(&self) -> String {
         let (missing, unreachable) = (self.missing.join(", "), self.unreachable.join(", "));
         match (missing.is_empty(), unreachable.is_empty()) {
             (true, true) => "the backup has no manifest".to_owned(),
@@ -46,10 +46,10 @@ impl BackupCoverage {
 
 /// The files found for a backup, and their locations.
 #[derive(Debug, Clone, Default)]
-pub struct BackupInventory {
+pub(crate) struct BackupInventory {
     /// All files of the backup, and the latest manifest of each node.
-    pub entry: CatalogEntry,
-    pub coverage: BackupCoverage,
+    pub(crate) entry: CatalogEntry,
+    pub(crate) coverage: BackupCoverage,
     /// The files that each member can read, in the order of [`FetchRequest::Backup`].
     pub(super) held: BTreeMap<NodeId, Vec<String>>,
     /// The members that were asked and did not answer.
@@ -127,7 +127,7 @@ impl Backups {
 
     /// A member's name, or the id of any other node.
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         let standing = view.nodes.get(&node);
         standing.map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
     }
@@ -143,7 +143,13 @@ impl Backups {
     }
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
-        if !self.core.coordinator.view.load().can(peer, BACKUP_CATALOG) {
+        if !self
+            .core
+            .coordinator
+            .view()
+            .load()
+            .can(peer, BACKUP_CATALOG)
+        {
             return self.catalog_of_old_peer(peer, name).await;
         }
         match self
@@ -173,7 +179,7 @@ impl Backups {
     }
 
     async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
-        if !self.core.coordinator.view.load().is_live(peer) {
+        if !self.core.coordinator.view().load().is_live(peer) {
             return None;
         }
         let reader = PartReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);

@@ -8,22 +8,22 @@ use crate::config::BackupConfig;
 
 /// The result of the most recent listing of backups.
 #[derive(Debug, Clone, Default)]
-pub struct Listing {
+pub(crate) struct Listing {
     /// Whether a listing is in progress.
-    pub running: bool,
+    pub(crate) running: bool,
     /// The backups, sorted by name.
-    pub entries: Vec<BackupInventory>,
-    pub error: Option<String>,
+    pub(crate) entries: Vec<BackupInventory>,
+    pub(crate) error: Option<String>,
 }
 
 impl Backups {
     /// The outcome of the latest [`Backups::list_backups`].
-    pub fn backup_listing(&self) -> Listing {
+    pub(crate) fn backup_listing(&self) -> Listing {
         self.listing.lock().clone()
     }
 
     /// Starts listing the backups, unless a listing is in progress.
-    pub fn list_backups(self: &Arc<Self>, config: BackupConfig) {
+    pub(crate) fn list_backups(self: &Arc<Self>, config: BackupConfig) {
         if std::mem::replace(&mut self.listing.lock().running, true) {
             return;
         }

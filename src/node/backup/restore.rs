@@ -21,7 +21,7 @@ impl Backups {
     ///
     /// # Errors
     /// Peers and a shared location may be slow, so their errors come in [`Backups::backup_status`].
-    pub fn begin_restore(
+    pub(crate) fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
         config: BackupConfig,

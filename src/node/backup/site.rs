@@ -141,7 +141,7 @@ impl Backups {
             }
             self.core
                 .coordinator
-                .throttle
+                .throttle()
                 .take_rows(Work::Repair, 0, (reader.place().at - before) as usize)
                 .await;
         }

@@ -120,7 +120,7 @@ impl Backups {
     /// The manifest of a file that is about to be written.
     fn manifest(&self, file: String, began_ms: u64) -> Manifest {
         let members = self.members.membership();
-        let view = self.core.coordinator.view.load_full();
+        let view = self.core.coordinator.view().load_full();
         let owners: BTreeSet<_> = view
             .ring
             .partitions()
@@ -133,7 +133,7 @@ impl Backups {
             .map(|db| {
                 self.core
                     .coordinator
-                    .quorums
+                    .quorums()
                     .write_of(db)
                     .min(replicas.of(db))
             })
@@ -155,7 +155,7 @@ impl Backups {
 
     /// The latest format that every member can restore.
     fn format(&self) -> BackupFormat {
-        let view = self.core.coordinator.view.load();
+        let view = self.core.coordinator.view().load();
         if view.nodes.keys().all(|id| view.can(*id, BACKUP_FORMAT_2)) {
             return BackupFormat::Compressed;
         }
@@ -230,7 +230,7 @@ impl Backups {
                 self.backup.lock().rows += count as u64;
                 self.core
                     .coordinator
-                    .throttle
+                    .throttle()
                     .take_rows(Work::Repair, count, bytes)
                     .await;
             }

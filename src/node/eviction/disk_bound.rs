@@ -9,16 +9,16 @@ const GRACE_MS: u64 = 3_000;
 
 /// A measurement of the disk, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DiskFigures {
+pub(crate) struct DiskFigures {
     /// The capacity of the disk.
-    pub size: u64,
-    pub free: u64,
+    pub(crate) size: u64,
+    pub(crate) free: u64,
     /// The total size of the store's files.
-    pub stored: u64,
+    pub(crate) stored: u64,
     /// The free space that the node needs to accept writes.
-    pub reserve: u64,
+    pub(crate) reserve: u64,
     /// Whether a flush or a compaction is running.
-    pub is_compacting: bool,
+    pub(crate) is_compacting: bool,
 }
 
 impl DiskFigures {
@@ -50,7 +50,7 @@ impl DiskFigures {
 /// The limit on the data size that a nearly full disk imposes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DiskBound {
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The target amount of free disk space.
     free: u64,
     /// Since when space has been low with no eviction or compaction in progress.
@@ -60,7 +60,7 @@ pub(super) struct DiskBound {
 
 impl DiskBound {
     /// Computes the limit after a disk measurement. Returns `None` while there is enough space.
-    pub fn next(
+    pub(crate) fn next(
         former: Option<DiskBound>,
         disk: &DiskFigures,
         data: u64,
@@ -92,7 +92,7 @@ impl DiskBound {
     }
 
     /// Returns true once if eviction has freed no space and a flush is due: compaction cannot see deletions in the memtable.
-    pub fn take_flush(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn take_flush(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)
     }

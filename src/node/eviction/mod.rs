@@ -17,7 +17,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use self::disk_bound::DiskBound;
-pub use self::disk_bound::DiskFigures;
+pub(crate) use self::disk_bound::DiskFigures;
 use super::shared::NodeCore;
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{Db, NodeId, Region};
@@ -72,12 +72,12 @@ impl Evictor {
     }
 
     /// Sets the memory that access statistics may grow to.
-    pub fn limit_stats(&self, bytes: u64) {
+    pub(crate) fn limit_stats(&self, bytes: u64) {
         self.state.lock().stats_bytes = bytes;
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
-    pub fn note_disk(self: &Arc<Self>, disk: DiskFigures) {
+    pub(crate) fn note_disk(self: &Arc<Self>, disk: DiskFigures) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
             self.restart(&mut state);
@@ -107,7 +107,7 @@ impl Evictor {
 
     /// Returns the sizes of the owned regions of client databases. Data held as a stand-in is excluded, since handoff removes it.
     fn measure(&self) -> Vec<(Region, RegionSize)> {
-        let (replica, view) = (self.core.replica(), self.core.coordinator.view.load());
+        let (replica, view) = (self.core.replica(), self.core.coordinator.view().load());
         let owned = replica
             .regions()
             .filter(|it| it.db != Db::OWN && view.owns_region(*it));
@@ -128,7 +128,7 @@ impl Evictor {
     }
 
     fn report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
-        let (view, state) = (self.core.coordinator.view.load(), self.state.lock());
+        let (view, state) = (self.core.coordinator.view().load(), self.state.lock());
         let theirs = sizes
             .iter()
             .filter(|(region, _)| view.coordinator(region.partition) == Some(to));

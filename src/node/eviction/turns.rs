@@ -85,7 +85,7 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
 async fn ask_peers(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
-    let view = coordinator.view.load_full();
+    let view = coordinator.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
         is_urgent: coordinator.credit().take_demand(),
     });
@@ -93,7 +93,7 @@ async fn ask_peers(evictor: &Arc<Evictor>) {
     let mut answers = Vec::new();
     for &node in view.nodes.keys() {
         if node != view.me && view.is_live(node) && view.can(node, EVICTION) {
-            let call = timeout(coordinator.timeout, env.call(node, &request));
+            let call = timeout(coordinator.timeout(), env.call(node, &request));
             let (evictor, (done, answered)) = (evictor.clone(), oneshot::channel());
             env.spawn(Box::pin(async move {
                 match call.await {
@@ -112,7 +112,7 @@ impl Turns {
     /// Measures the data, sets how much clients may write, and chooses the keys to evict. May block.
     fn plan(&mut self, rules: &EvictionRules) -> Vec<Victim> {
         let core = self.evictor.core.clone();
-        let (view, now) = (core.coordinator.view.load_full(), core.env.now_ms());
+        let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
         let mut sizes = self.evictor.measure();
         self.bound_by_disk(bytes_of(&sizes));
         let own = self.evictor.report(&sizes, view.me);

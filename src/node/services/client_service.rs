@@ -19,10 +19,15 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
         ClientRequest::Listening(asked) => {
             now(node.coordinator.publisher().listening_here(&asked).into())
         }
-        ClientRequest::KeyLog(from) => node.coordinator.tracking.clone().answer_poll(from).boxed(),
+        ClientRequest::KeyLog(from) => node
+            .coordinator
+            .tracking()
+            .clone()
+            .answer_poll(from)
+            .boxed(),
         ClientRequest::Scripts(notice) => {
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
-            now(finished.into_response(&node.coordinator.view.load(), from))
+            now(finished.into_response(&node.coordinator.view().load(), from))
         }
         ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),
     }

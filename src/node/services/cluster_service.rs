@@ -23,7 +23,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             }
             if node
                 .coordinator
-                .view
+                .view()
                 .load()
                 .nodes
                 .get(&from)

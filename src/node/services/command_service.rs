@@ -76,7 +76,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             let coordinator = node.coordinator.clone();
             async move {
                 match coordinator.clearer().clear_here(&regions, until_ms).await {
-                    Ok(dots) if coordinator.view.load().can(from, CLEAR_DOTS) => {
+                    Ok(dots) if coordinator.view().load().can(from, CLEAR_DOTS) => {
                         Response::Cleared(dots)
                     }
                     cleared => cleared.map_or_else(refused, |_| Response::Done),
@@ -124,7 +124,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         return async move {
             let (finished, steps) = coordinator.explained(&trace, started).await;
             let reply = fold(finished.reply, steps);
-            Finished { reply, ..finished }.into_response(&coordinator.view.load(), from)
+            Finished { reply, ..finished }.into_response(&coordinator.view().load(), from)
         }
         .boxed();
     }

@@ -29,8 +29,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
         } => {
             let coordinator = node.coordinator.clone();
             async move {
-                let limit = Instant::now() + coordinator.timeout;
-                let replica = &coordinator.replica;
+                let limit = Instant::now() + coordinator.timeout();
+                let replica = coordinator.replica();
                 let has = replica.has(region, dot)
                     && replica
                         .committer()
@@ -51,8 +51,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
 
 /// A delta that has been applied but not yet acknowledged.
 pub(super) struct Unanswered {
-    pub response: Response,
-    pub ticket: Ticket,
+    pub(crate) response: Response,
+    pub(crate) ticket: Ticket,
     region: Region,
     /// Rows for which this replica has missed an earlier update.
     missing: Vec<Bytes>,
@@ -61,7 +61,7 @@ pub(super) struct Unanswered {
 }
 
 impl Unanswered {
-    pub fn needs_only_its_commit(&self) -> bool {
+    pub(crate) fn needs_only_its_commit(&self) -> bool {
         self.missing.is_empty() && self.forbidden.is_none()
     }
 }

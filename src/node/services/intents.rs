@@ -87,7 +87,7 @@ async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
     {
         let source = node
             .coordinator
-            .view
+            .view()
             .load()
             .coordinator(intent.id.region.partition);
         conclude(node.clone(), source.unwrap_or(node.me), intent, committed).await;

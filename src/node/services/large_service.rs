@@ -15,7 +15,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> P
         }
         LargeRequest::Progress(regions) => {
             let known = regions.into_iter().filter(|it| node.replica().knows(*it));
-            node.coordinator.progress.note_remote(known);
+            node.coordinator.progress().note_remote(known);
             now(Response::Done)
         }
     }

@@ -50,7 +50,7 @@ impl Node {
 
     /// Whether handling a request may be slow, so that later requests such as pings must not wait for it. This covers all
     /// commands, and requests that read many regions, since a long-running command may hold one of them.
-    pub fn may_take_long(&self, request: &Request) -> bool {
+    pub(crate) fn may_take_long(&self, request: &Request) -> bool {
         matches!(
             request,
             Request::Command(
@@ -86,7 +86,7 @@ impl RequestHandler for Node {
             // Refuse, since waiting for the script would block a thread. The peer can ask other replicas.
             return refuse(PeerRefusal::HeldByScript);
         }
-        if !self.coordinator.view.load().nodes.contains_key(&from)
+        if !self.coordinator.view().load().nodes.contains_key(&from)
             && self.members.was_removed(from)
             && let Some(answer) = answer_removed(self, &request)
         {

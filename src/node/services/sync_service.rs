@@ -97,14 +97,14 @@ fn compare(
     async move {
         let replica = node.replica().clone();
         let read = to_read(described_row_count(&key_ranges));
-        let permit = node.coordinator.throttle.permit(work).await;
-        let page = node.coordinator.throttle.page(work);
+        let permit = node.coordinator.throttle().permit(work).await;
+        let page = node.coordinator.throttle().page(work);
         let compare = move || replica.anti_entropy().compare(region, &key_ranges, page);
         let found = blocking(&*node.env, compare).await;
         match found {
             Some(Ok(found)) => {
                 let (rows, bytes) = found.weight();
-                let throttle = &node.coordinator.throttle;
+                let throttle = node.coordinator.throttle();
                 let bytes = bytes + read;
                 permit.moved(rows, bytes);
                 // The peer's request has a timeout, so the throttle's wait is bounded.

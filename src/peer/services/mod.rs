@@ -32,12 +32,11 @@ pub use self::command_messages::CommandRequest;
 pub(super) use self::command_messages::put_execute;
 pub(super) use self::delta_messages::APPLY;
 pub use self::delta_messages::DeltaRequest;
-pub use self::fetch_messages::FetchRequest;
-pub use self::large_messages::LargeRequest;
-pub use self::server_messages::{CountUpdate, ServerRequest, Topic};
-pub use self::step_messages::{
-    Action, Attempt, Found, Gathered, PartState, Query, StepOptions, StepRequest, StepResponse,
-};
+pub(crate) use self::fetch_messages::FetchRequest;
+pub(crate) use self::large_messages::LargeRequest;
+pub(crate) use self::server_messages::{CountUpdate, ServerRequest, Topic};
+pub use self::step_messages::{Action, PartState, StepRequest, StepResponse};
+pub(crate) use self::step_messages::{Attempt, Found, Gathered, Query, StepOptions};
 pub use self::sync_messages::SyncRequest;
 pub use self::term_messages::TermRequest;
 use crate::base::codec::{DecodeError, Decoded, Reader};

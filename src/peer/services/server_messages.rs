@@ -59,7 +59,7 @@ messages! {
 #[derive(Debug, Clone)]
 pub struct CountUpdate {
     /// The random id of the series of updates.
-    pub series: u64,
+    pub(crate) series: u64,
     /// The sequence number in the series. Update 0 replaces all earlier counts.
     pub number: u64,
     /// The current subscriber count of each listed topic.

@@ -18,9 +18,9 @@ use crate::resp::Reply;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepOptions {
     /// Whether the command may use keys of any region. The coordinator of its first key runs it.
-    pub any_keys: bool,
+    pub(crate) any_keys: bool,
     /// Whether the command is forbidden to select another database.
-    pub one_database: bool,
+    pub(crate) one_database: bool,
     /// Set if the sender will query the outcome when no response arrives.
     pub attempt: Option<Attempt>,
 }
@@ -193,7 +193,7 @@ messages! {
 
 impl StepRequest {
     /// Returns the intents that the request carries.
-    pub fn intents_mut(&mut self) -> &mut [Intent] {
+    pub(crate) fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
             StepRequest::Accept { intent } | StepRequest::Deliver { intent, .. } => {
                 std::slice::from_mut(intent)
@@ -210,7 +210,7 @@ impl StepRequest {
 
 impl StepResponse {
     /// Returns the first region of a `Read` response.
-    pub fn region(&self) -> Option<Region> {
+    pub(crate) fn region(&self) -> Option<Region> {
         match self {
             StepResponse::Read { regions, .. } => regions.first().map(|(region, _)| *region),
             _ => None,
@@ -229,7 +229,7 @@ impl StepResponse {
 
 impl Query {
     /// Returns the row key of the query, which identifies the key being read.
-    pub fn row(&self) -> &Bytes {
+    pub(crate) fn row(&self) -> &Bytes {
         let (Query::Row { row }
         | Query::Range { row, .. }
         | Query::Rank { row }

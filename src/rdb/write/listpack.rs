@@ -18,7 +18,7 @@ pub(super) struct Listpack {
     count: usize,
     pads: bool,
     /// Whether an item has one of the [`PADDED_LENGTHS`] in the older, padded encoding.
-    pub is_legacy: bool,
+    pub(crate) is_legacy: bool,
 }
 
 impl Listpack {
@@ -33,7 +33,7 @@ impl Listpack {
         self.items.len()
     }
 
-    pub fn integer(&mut self, value: i64) {
+    pub(crate) fn integer(&mut self, value: i64) {
         let start = self.items.len();
         match value {
             0..0x80 => self.items.push(value as u8),
@@ -52,7 +52,7 @@ impl Listpack {
         self.end_item(start);
     }
 
-    pub fn string(&mut self, text: &[u8]) {
+    pub(crate) fn string(&mut self, text: &[u8]) {
         let start = self.items.len();
         match text.len() {
             length @ 0..0x40 => self.items.push(0x80 | length as u8),

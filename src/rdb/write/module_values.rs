@@ -11,14 +11,17 @@ const MODULE: u8 = 7;
 
 impl EncodedValue {
     /// Encodes a JSON document as text, which RedisJSON 2.0 and later can load.
-    pub fn json(text: &[u8]) -> EncodedValue {
+    pub(crate) fn json(text: &[u8]) -> EncodedValue {
         let mut fields = Fields::default();
         fields.string(text);
         fields.finish(Kind::Json, 3)
     }
 
     /// Encodes a Bloom filter from its header and the bit array of each layer.
-    pub fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> EncodedValue {
+    pub(crate) fn bloom(
+        header: &BloomHeader,
+        arrays: impl Iterator<Item = Vec<u8>>,
+    ) -> EncodedValue {
         let mut fields = Fields::default();
         fields.integer(header.total(|layer| layer.items));
         fields.integer(header.layers.len() as u64);

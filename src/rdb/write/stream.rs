@@ -10,7 +10,7 @@ use super::{EncodedValue, RdbVersion, put_length, put_string};
 use crate::base::stream_settings::IdempotencyWindow;
 
 /// The encoding of streams before Redis 7.
-pub const STREAM_WITHOUT_COUNTERS: u8 = 15;
+pub(crate) const STREAM_WITHOUT_COUNTERS: u8 = 15;
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVITY: u8 = 21;
 const STREAM_OF_REDIS_8: u8 = 27;
@@ -27,55 +27,55 @@ pub struct StreamState {
     /// The last generated entry id.
     pub last: u128,
     /// The highest id that was deleted.
-    pub deleted: u128,
+    pub(crate) deleted: u128,
     /// How many entries were ever added.
     pub added: u64,
     /// Consumer groups by name.
-    pub groups: BTreeMap<Bytes, GroupState>,
+    pub(crate) groups: BTreeMap<Bytes, GroupState>,
     /// The retention limits for the messages of idempotent producers.
-    pub window: IdempotencyWindow,
+    pub(crate) window: IdempotencyWindow,
     /// The entry id and idempotency id of each producer's messages.
-    pub producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
+    pub(crate) producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
     /// The number of idempotent messages ever added, and the number of duplicates.
-    pub message_totals: [u64; 2],
+    pub(crate) message_totals: [u64; 2],
 }
 
 /// A consumer group.
 #[derive(Debug, Default)]
-pub struct GroupState {
+pub(crate) struct GroupState {
     /// The last id that was delivered.
-    pub last: u128,
+    pub(crate) last: u128,
     /// The number of entries that the group has read, if known.
-    pub read: Option<u64>,
+    pub(crate) read: Option<u64>,
     /// Consumers by name.
-    pub consumers: BTreeMap<Bytes, ConsumerState>,
+    pub(crate) consumers: BTreeMap<Bytes, ConsumerState>,
     /// The pending entries without a consumer, in the order of their release.
-    pub released: Vec<Delivery>,
+    pub(crate) released: Vec<Delivery>,
 }
 
 #[derive(Debug, Default)]
-pub struct ConsumerState {
+pub(crate) struct ConsumerState {
     /// The time of the consumer's last read attempt.
-    pub seen_ms: u64,
+    pub(crate) seen_ms: u64,
     /// The time of the consumer's last successful read.
-    pub active_ms: Option<u64>,
+    pub(crate) active_ms: Option<u64>,
     /// The entries that the consumer has not acknowledged.
-    pub pending: Vec<Delivery>,
+    pub(crate) pending: Vec<Delivery>,
 }
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug)]
-pub struct Delivery {
-    pub id: u128,
+pub(crate) struct Delivery {
+    pub(crate) id: u128,
     /// The time of the last delivery.
-    pub at_ms: u64,
+    pub(crate) at_ms: u64,
     /// The number of deliveries.
-    pub count: u64,
+    pub(crate) count: u64,
 }
 
 /// Encodes a stream, entry by entry.
 #[derive(Debug, Default)]
-pub struct StreamWriter {
+pub(crate) struct StreamWriter {
     newest: RdbVersion,
     has_legacy_listpack: bool,
     body: Vec<u8>,
@@ -97,7 +97,7 @@ struct Node {
 
 impl StreamWriter {
     /// Creates a writer that omits data which version `newest` does not support.
-    pub fn new(newest: RdbVersion) -> StreamWriter {
+    pub(crate) fn new(newest: RdbVersion) -> StreamWriter {
         StreamWriter {
             newest,
             ..StreamWriter::default()
@@ -105,7 +105,7 @@ impl StreamWriter {
     }
 
     /// Adds an entry with a higher id than all before it. Names and values alternate in `fields`.
-    pub fn entry(&mut self, id: u128, fields: &[Bytes]) {
+    pub(crate) fn entry(&mut self, id: u128, fields: &[Bytes]) {
         let size: usize = fields.iter().map(Bytes::len).sum();
         let is_full =
             |node: &Node| node.count >= NODE_ENTRIES || node.entries.bytes() + size >= NODE_BYTES;
@@ -140,7 +140,7 @@ impl StreamWriter {
         self.has_legacy_listpack |= header.is_legacy || node.entries.is_legacy;
     }
 
-    pub fn finish(mut self, mut state: StreamState) -> EncodedValue {
+    pub(crate) fn finish(mut self, mut state: StreamState) -> EncodedValue {
         self.close_node();
         // Older encodings require a consumer for every pending entry, so assign released entries to an unnamed consumer.
         for group in state.groups.values_mut() {

@@ -29,7 +29,7 @@ type Rows = Vec<(Bytes, Arc<Cell>)>;
 impl Replica {
     /// Processes about `limit` saved counter totals of a deleted collection: subtracts each from its counter if that was
     /// incremented concurrently, and deletes the saved total. Returns whether more may remain.
-    pub fn take_off<S>(
+    pub(crate) fn take_off<S>(
         &self,
         region: Region,
         head: &Bytes,

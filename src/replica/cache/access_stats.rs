@@ -22,7 +22,7 @@ const TAG: u64 = u64::MAX << 40;
 /// Marks an entry whose access time was set by `RESTORE`.
 const BACKDATED: u64 = 1 << 32;
 
-pub struct AccessStats {
+pub(crate) struct AccessStats {
     recent: Box<[AtomicU64]>,
     all: ArcSwapOption<UsageTable>,
     /// Mirrors whether `all` is set. Every command checks this, and a flag is cheaper to read.
@@ -43,7 +43,7 @@ impl Default for AccessStats {
 
 impl AccessStats {
     /// Starts collecting the statistics that the eviction policy needs.
-    pub fn configure(&self, rules: &EvictionRules, now_ms: u64) {
+    pub(crate) fn configure(&self, rules: &EvictionRules, now_ms: u64) {
         let counts = match rules.policy.map(|policy| policy.order) {
             Some(EvictionOrder::Lfu) => Some(true),
             Some(EvictionOrder::Lru) => Some(false),
@@ -58,7 +58,7 @@ impl AccessStats {
     }
 
     /// Ages the statistics, and grows the table to fit `keys` keys within `most_bytes`. May be slow.
-    pub fn tend(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
+    pub(crate) fn tend(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
         let current = self.all.load_full();
         if let Some(all) = &current {
             all.advance(now_ms, decay_minutes);
@@ -69,12 +69,12 @@ impl AccessStats {
     }
 
     /// Prefetches the entry of a key.
-    pub fn touch(&self, db: Db, key: &[u8]) -> u64 {
+    pub(crate) fn touch(&self, db: Db, key: &[u8]) -> u64 {
         self.recent(hash(db, key)).load(Relaxed)
     }
 
     /// Records an access to a key.
-    pub fn note(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
+    pub(crate) fn note(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
         let hash = hash(db, key);
         let (recent, new) = (self.recent(hash), entry(hash, now_ms));
         if recent.load(Relaxed) != new {
@@ -93,14 +93,14 @@ impl AccessStats {
     }
 
     /// Removes the statistics of an evicted key.
-    pub fn forget(&self, db: Db, key: &[u8]) {
+    pub(crate) fn forget(&self, db: Db, key: &[u8]) {
         if let Some(all) = &*self.all.load() {
             all.forget(hash(db, key));
         }
     }
 
     /// Sets a key's access frequency under an LFU policy, and otherwise its last access time.
-    pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
+    pub(crate) fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
         let (hash, all) = (hash(db, key), self.all.load());
         match (
             all.as_ref().filter(|all| all.counts),
@@ -116,7 +116,7 @@ impl AccessStats {
     }
 
     /// Returns a key's last access time and frequency, if known.
-    pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
+    pub(crate) fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
         let recent =
             Some(self.recent(hash).load(Relaxed)).filter(|it| *it != 0 && (it ^ hash) & TAG == 0);

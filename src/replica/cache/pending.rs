@@ -13,7 +13,7 @@ const FEW: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Rows that were submitted to storage and may not be committed yet.
 #[derive(Debug, Default)]
-pub struct PendingRows {
+pub(crate) struct PendingRows {
     /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
     submitted: VecDeque<(Ticket, Bytes, Bytes)>,
     /// The latest value of each row among the first `sorted` submissions. Later submissions are added when a read needs them.
@@ -23,7 +23,7 @@ pub struct PendingRows {
 
 impl PendingRows {
     /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
-    pub fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
+    pub(crate) fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
         while self
             .submitted
             .front()
@@ -45,7 +45,7 @@ impl PendingRows {
     }
 
     /// Removes and returns the rows of the given keys.
-    pub fn split_off(&mut self, keys: &KeySet) -> PendingRows {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();
         let (submitted, others) = all.partition(|(_, row, _)| keys.has_row(row));
         self.submitted = others;
@@ -56,7 +56,7 @@ impl PendingRows {
     }
 
     /// Merges back the rows that [`PendingRows::split_off`] removed.
-    pub fn rejoin(&mut self, part: &mut PendingRows) {
+    pub(crate) fn rejoin(&mut self, part: &mut PendingRows) {
         self.submitted = std::mem::take(self).submitted;
         self.submitted.append(&mut part.submitted);
         let all = self.submitted.make_contiguous();
@@ -64,7 +64,7 @@ impl PendingRows {
     }
 
     /// Returns a pending row's encoded value, unless it was submitted after `latest`.
-    pub fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
+    pub(crate) fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
         if self.submitted.len() > FEW {
             return self
                 .range(row, &after(row), latest)
@@ -76,7 +76,7 @@ impl PendingRows {
     }
 
     /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest`.
-    pub fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Bytes)> {
+    pub(crate) fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Bytes)> {
         for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
         }

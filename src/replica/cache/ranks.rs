@@ -27,14 +27,14 @@ const GROUP: usize = if cfg!(test) { 6 } else { 512 };
 const TURN: u64 = if cfg!(test) { 16 } else { 16_384 };
 
 /// Only collections with more rows than this get rank counts; smaller ones are scanned.
-pub const LARGE: u64 = 2 * MOST as u64;
+pub(crate) const LARGE: u64 = 2 * MOST as u64;
 
 /// A region keeps rank counts for at most this many collections, the most recently used.
 const KEPT: usize = 64;
 
 /// The rank counts of a region's collections, keyed by each collection's row key prefix.
 #[derive(Debug, Default)]
-pub struct Ranks {
+pub(crate) struct Ranks {
     known: BTreeMap<Bytes, Chunks>,
     asked: u64,
     in_turns: bool,
@@ -43,18 +43,22 @@ pub struct Ranks {
 }
 
 impl Ranks {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
     /// Sets whether collections are counted in batches or all at once. Returns whether the last batch left a count unfinished.
-    pub fn count_in_batches(&mut self, in_turns: bool) -> bool {
+    pub(crate) fn count_in_batches(&mut self, in_turns: bool) -> bool {
         self.in_turns = in_turns;
         std::mem::take(&mut self.stopped)
     }
 
     /// Returns the rank of `row` among the rows with the same key and tag.
-    pub fn rank(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
+    pub(crate) fn rank(
+        &mut self,
+        row_source: &mut impl RowSource,
+        row: &Bytes,
+    ) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(0);
         };
@@ -67,7 +71,7 @@ impl Ranks {
     }
 
     /// Returns the row at `rank` among the rows with the same key and tag as `kin`.
-    pub fn at_rank(
+    pub(crate) fn at_rank(
         &mut self,
         row_source: &mut impl RowSource,
         kin: &Bytes,
@@ -114,7 +118,7 @@ impl Ranks {
     }
 
     /// Removes and returns the counts of the given keys.
-    pub fn split_off(&mut self, keys: &KeySet) -> Ranks {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> Ranks {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.has_row(first));
         self.known = others;
@@ -122,14 +126,14 @@ impl Ranks {
     }
 
     /// Merges back the counts that [`Ranks::split_off`] removed.
-    pub fn rejoin(&mut self, part: &mut Ranks) {
+    pub(crate) fn rejoin(&mut self, part: &mut Ranks) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
         self.keep(KEPT);
     }
 
     /// Drops the counts of all but the `count` most recently used collections.
-    pub fn keep(&mut self, count: usize) {
+    pub(crate) fn keep(&mut self, count: usize) {
         while self.known.len() > count
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
         {
@@ -138,7 +142,7 @@ impl Ranks {
     }
 
     /// Updates the counts for added and removed rows.
-    pub fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
+    pub(crate) fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
         let grown: BTreeSet<Bytes> = moved
             .into_iter()
             .filter(|(row, came)| self.moved(row, *came))
@@ -155,7 +159,7 @@ impl Ranks {
     }
 
     /// Drops all counts of the key with this head row.
-    pub fn forget(&mut self, head: &[u8]) {
+    pub(crate) fn forget(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
         self.known
             .retain(|first, _| first.split_last().map(|(_, other)| other) != key);
@@ -179,10 +183,10 @@ impl Ranks {
 }
 
 /// Rows that were added (true) or removed (false).
-pub type Moved = Vec<(Bytes, bool)>;
+pub(crate) type Moved = Vec<(Bytes, bool)>;
 
 /// Returns the removal and addition that result when a row key changes from `before` to `after`.
-pub fn moved_between(
+pub(crate) fn moved_between(
     before: Option<Bytes>,
     after: Option<Bytes>,
 ) -> impl Iterator<Item = (Bytes, bool)> {

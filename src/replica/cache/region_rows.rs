@@ -28,7 +28,7 @@ use crate::replica::region::{RegionState, row_hash};
 use crate::storage::Store;
 
 /// Reads the rows of a region whose lock the caller holds.
-pub struct RegionRows<'a> {
+pub(crate) struct RegionRows<'a> {
     cache: &'a RowCache,
     store: &'a dyn Store,
     pages: &'a Pages,
@@ -37,7 +37,7 @@ pub struct RegionRows<'a> {
 }
 
 impl<'a> RegionRows<'a> {
-    pub fn new(
+    pub(crate) fn new(
         (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a Pages),
         state: &'a RegionState,
         long_work: &'a Arc<LongWork>,
@@ -52,7 +52,7 @@ impl<'a> RegionRows<'a> {
     }
 
     /// Returns a row's latest submitted state, including versions that range tombstones hide.
-    pub fn with_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub(crate) fn with_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(kin) = RowKey::kin(row) else {
             return Ok(Arc::default());
         };
@@ -263,7 +263,7 @@ impl RegionRows<'_> {
 
     /// Recomputes a key's summary by scanning its rows, as of a change that turns its head row from `before` into `after` and
     /// modifies the `touched` rows.
-    pub fn recount(
+    pub(crate) fn recount(
         &self,
         row: &Bytes,
         before: &Cell,

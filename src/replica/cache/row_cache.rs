@@ -41,7 +41,7 @@ use crate::model::compact::CompactLimits;
 use crate::model::{Fault, RowKey};
 use crate::storage::{Committer, Space, Store, Ticket};
 
-pub struct RowCache {
+pub(crate) struct RowCache {
     /// Indexed by the upper 32 bits of the hash. The count is a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
@@ -84,14 +84,14 @@ struct Hand {
 }
 
 /// A head row to insert into the cache.
-pub struct NewHead<'a> {
+pub(crate) struct NewHead<'a> {
     /// See [`RowCache::hash`].
-    pub hash: u128,
-    pub cell: Arc<Cell>,
+    pub(crate) hash: u128,
+    pub(crate) cell: Arc<Cell>,
     /// The encoded cell; empty if the row is absent.
-    pub stored: &'a [u8],
+    pub(crate) stored: &'a [u8],
     /// Whether the key has no visible elements other than those cached after this head row.
-    pub starts_empty: bool,
+    pub(crate) starts_empty: bool,
 }
 
 const STEPS: usize = 16;
@@ -100,7 +100,7 @@ const PACKED_BYTES: usize = 1024;
 /// Deleted collections larger than this are freed in the background.
 const GARBAGE_BYTES: usize = 1 << 20;
 /// The number of rows that are prefetched together.
-pub const AT_ONCE: usize = 16;
+pub(crate) const AT_ONCE: usize = 16;
 
 /// The maximum number of shards, well above the number of worker threads.
 const SHARDS: usize = 64;
@@ -111,7 +111,7 @@ const SHARD_BYTES: u64 = 256 << 10;
 impl RowCache {
     /// Creates a cache of about `bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
     /// keys with [`RowCache::warm`] before the first read.
-    pub fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
+    pub(crate) fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
         let count = ((bytes / SHARD_BYTES) as usize).clamp(1, SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
@@ -137,38 +137,38 @@ impl RowCache {
         }
     }
 
-    pub fn access_stats(&self) -> &AccessStats {
+    pub(crate) fn access_stats(&self) -> &AccessStats {
         &self.access_stats
     }
 
-    pub fn set_stream_settings(&self, settings: StreamSettings) {
+    pub(crate) fn set_stream_settings(&self, settings: StreamSettings) {
         *self.stream_settings.write() = settings;
     }
 
     /// Sets the size limits up to which collections count as compactly encoded.
-    pub fn set_compact_limits(&self, limits: CompactLimits) {
+    pub(crate) fn set_compact_limits(&self, limits: CompactLimits) {
         *self.compact_limits.write() = limits;
     }
 
-    pub fn stream_settings(&self) -> StreamSettings {
+    pub(crate) fn stream_settings(&self) -> StreamSettings {
         *self.stream_settings.read()
     }
 
     /// Sets whether all members can store JSON documents and Bloom filters.
-    pub fn allow_module_types(&self, allowed: bool) {
+    pub(crate) fn allow_module_types(&self, allowed: bool) {
         self.allows_module_types.store(allowed, Ordering::Relaxed);
     }
 
-    pub fn allows_module_types(&self) -> bool {
+    pub(crate) fn allows_module_types(&self) -> bool {
         self.allows_module_types.load(Ordering::Relaxed)
     }
 
-    pub fn compact_limits(&self) -> CompactLimits {
+    pub(crate) fn compact_limits(&self) -> CompactLimits {
         *self.compact_limits.read()
     }
 
     /// Returns a pseudo-random number.
-    pub fn chance(&self) -> u64 {
+    pub(crate) fn chance(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
@@ -332,14 +332,14 @@ impl RowCache {
     }
 
     /// Frees the memory of deleted collections.
-    pub fn free_garbage(&self) {
+    pub(crate) fn free_garbage(&self) {
         let garbage = std::mem::take(&mut *self.garbage.lock());
         drop(garbage);
     }
 
     /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
-    pub fn prefetch(&self, hashes: impl Iterator<Item = u128>) {
+    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u128>) {
         let mut shards = SmallVec::<[_; AT_ONCE]>::new();
         for hash in hashes {
             if let Some(shard) = self.shard(hash).rows.try_read() {
@@ -360,11 +360,11 @@ impl RowCache {
         black_box(rows.fold(0, |seen, row| seen ^ row));
     }
 
-    pub fn is_cold(&self) -> bool {
+    pub(crate) fn is_cold(&self) -> bool {
         self.is_cold.load(Ordering::Acquire)
     }
 
-    pub fn set_cold(&self, is_cold: bool) {
+    pub(crate) fn set_cold(&self, is_cold: bool) {
         self.is_cold.store(is_cold, Ordering::Release);
     }
 
@@ -374,17 +374,17 @@ impl RowCache {
 
     /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::kin) of any of its
     /// rows.
-    pub fn hash(&self, kin: &[u8]) -> u128 {
+    pub(crate) fn hash(&self, kin: &[u8]) -> u128 {
         xxh3_128_with_seed(kin.split_last().map_or(kin, |(_, key)| key), self.seed)
     }
 
     /// Returns the estimated memory usage in bytes.
-    pub fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         self.weight.load(Ordering::Relaxed)
     }
 
     /// Sets the capacity in bytes, evicting entries if necessary.
-    pub fn resize(&self, bytes: u64) {
+    pub(crate) fn resize(&self, bytes: u64) {
         // Shrink gradually, because commands that need to evict wait for the same lock.
         let mut step = self.weight();
         loop {
@@ -399,12 +399,12 @@ impl RowCache {
     }
 
     /// Returns the capacity in bytes.
-    pub fn capacity(&self) -> u64 {
+    pub(crate) fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
 
     /// Returns the number of point reads served from memory since startup.
-    pub fn hits(&self) -> u64 {
+    pub(crate) fn hits(&self) -> u64 {
         self.hits
             .all()
             .map(|hits| hits.load(Ordering::Relaxed))
@@ -412,7 +412,7 @@ impl RowCache {
     }
 
     /// Returns the number of reads that went to the store since startup.
-    pub fn misses(&self) -> u64 {
+    pub(crate) fn misses(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
     }
 
@@ -514,7 +514,7 @@ fn read_cell(stored: Bytes) -> Result<Cell, Fault> {
 }
 
 /// Returns the cell without the versions that the range tombstone `clear` hides.
-pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
+pub(crate) fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
     if let Some(clear) = clear
         && cell.dots().any(|dot| clear.contains(dot))
     {

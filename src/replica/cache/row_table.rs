@@ -59,8 +59,8 @@ impl CachedKey {
 /// The tickets of writes that are not stored yet: after `committed`, up to and including `last`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Uncommitted {
-    pub committed: Ticket,
-    pub last: Ticket,
+    pub(crate) committed: Ticket,
+    pub(crate) last: Ticket,
 }
 
 /// A hash table of cached keys, identified by the lower 96 bits of their hashes.
@@ -102,7 +102,7 @@ impl Place {
 }
 
 impl RowTable {
-    pub fn new() -> RowTable {
+    pub(crate) fn new() -> RowTable {
         RowTable {
             places: places(LEAST_PLACES),
             len: 0,
@@ -113,32 +113,32 @@ impl RowTable {
     }
 
     /// Returns the estimated memory usage in bytes.
-    pub fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         self.weight
     }
 
     /// Returns the number of steps in a full cycle of the eviction hand.
-    pub fn round(&self) -> usize {
+    pub(crate) fn round(&self) -> usize {
         self.places.len()
     }
 
     /// Returns whether an existing key was ever evicted, so that a miss does not prove absence.
-    pub fn has_lost(&self) -> bool {
+    pub(crate) fn has_lost(&self) -> bool {
         self.has_lost
     }
 
     /// Prefetches the slot for a hash.
-    pub fn touch(&self, hash: u128) -> u64 {
+    pub(crate) fn touch(&self, hash: u128) -> u64 {
         self.places[self.home(hash as u64)].low
     }
 
     /// Looks up a key without marking it as used. An uncached key appears absent.
-    pub fn peek(&self, hash: u128) -> &CachedKey {
+    pub(crate) fn peek(&self, hash: u128) -> &CachedKey {
         &self.places[self.find(hash)].key
     }
 
     #[inline]
-    pub fn get(&self, hash: u128) -> Option<&CachedKey> {
+    pub(crate) fn get(&self, hash: u128) -> Option<&CachedKey> {
         let place = &self.places[self.find(hash)];
         let mark = place.mark.load(Ordering::Relaxed);
         if mark & (TAKEN | USED) == TAKEN {
@@ -148,14 +148,14 @@ impl RowTable {
     }
 
     /// Returns whether the cached head row is committed.
-    pub fn is_stored(&self, hash: u128, uncommitted: Uncommitted) -> bool {
+    pub(crate) fn is_stored(&self, hash: u128, uncommitted: Uncommitted) -> bool {
         self.places[self.find(hash)].is_stored(uncommitted)
     }
 
     /// Modifies a key's entry, first inserting an empty one if necessary. The entry cannot be evicted until `ticket` is
     /// committed.
     #[inline]
-    pub fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
+    pub(crate) fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
         let place = &mut self.places[self.find(hash)];
         // A new key starts as unused, so that a scan evicts only the keys that it loaded itself.
         let used = if place.has(TAKEN) {
@@ -175,7 +175,7 @@ impl RowTable {
     }
 
     /// Changes the rows of a key's collections, if the key is cached.
-    pub fn change_rows(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
+    pub(crate) fn change_rows(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
         self.change_rows_at(self.find(hash), change);
     }
 
@@ -195,7 +195,7 @@ impl RowTable {
     }
 
     /// Removes the entry of a deleted key, if the deletion is committed.
-    pub fn remove_absent(&mut self, hash: u128, uncommitted: Uncommitted) {
+    pub(crate) fn remove_absent(&mut self, hash: u128, uncommitted: Uncommitted) {
         let at = self.find(hash);
         let place = &self.places[at];
         if place.has(TAKEN) && place.key.is_absent() && place.is_stored(uncommitted) {
@@ -205,7 +205,7 @@ impl RowTable {
 
     /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced;
     /// it stays on a large collection for one call per piece.
-    pub fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
+    pub(crate) fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
         let at = self.hand & (self.places.len() - 1);
         let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());
         let has_more_pieces = self.change_rows_at(at, step).flatten();

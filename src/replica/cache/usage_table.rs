@@ -18,7 +18,7 @@ const WAYS: usize = 8;
 /// The minimum number of buckets. The number is always a power of two.
 const LEAST_BUCKETS: usize = 1 << 13;
 /// The LFU counter of a new key.
-pub const INITIAL_COUNT: u8 = 5;
+pub(crate) const INITIAL_COUNT: u8 = 5;
 const PERIODS: usize = 256;
 /// The number of LRU time periods that remain after merging.
 const KEPT_PERIODS: usize = 160;
@@ -26,10 +26,10 @@ const MINUTE_MS: u64 = 60_000;
 
 type Bucket = [AtomicU16; WAYS];
 
-pub struct UsageTable {
+pub(crate) struct UsageTable {
     buckets: Box<[Bucket]>,
     /// Whether entries hold LFU counters instead of LRU period numbers.
-    pub counts: bool,
+    pub(crate) counts: bool,
     /// When each period began, in milliseconds since the epoch.
     starts: [AtomicU64; PERIODS],
     current: AtomicU8,
@@ -41,7 +41,7 @@ pub struct UsageTable {
 }
 
 impl UsageTable {
-    pub fn new(counts: bool, now_ms: u64) -> UsageTable {
+    pub(crate) fn new(counts: bool, now_ms: u64) -> UsageTable {
         UsageTable {
             buckets: (0..LEAST_BUCKETS).map(|_| Bucket::default()).collect(),
             counts,
@@ -55,7 +55,7 @@ impl UsageTable {
 
     /// Returns a larger copy of the table, if `keys` keys need one and `most_bytes` allows it. An entry has too few hash bits to
     /// determine its new bucket, so it is copied into every candidate.
-    pub fn grown(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
+    pub(crate) fn grown(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
         let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
         let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
         let count = usize::try_from(needed.min(allowed)).ok()?;
@@ -79,7 +79,7 @@ impl UsageTable {
     }
 
     /// Records a use of the key with this hash.
-    pub fn note(&self, hash: u64, writes: bool, log_factor: u64) {
+    pub(crate) fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
             // A first read may be a miss, so it starts one lower. The following write then yields the initial count, below that
             // of a key with a hit.
@@ -99,7 +99,7 @@ impl UsageTable {
     }
 
     /// Sets a key's LFU counter or LRU period.
-    pub fn set(&self, hash: u64, state: u8) {
+    pub(crate) fn set(&self, hash: u64, state: u8) {
         let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
             [0, _] => None,
             [_, count] if self.counts => Some(u64::from(count)),
@@ -115,24 +115,24 @@ impl UsageTable {
     }
 
     /// Frees a key's entry.
-    pub fn forget(&self, hash: u64) {
+    pub(crate) fn forget(&self, hash: u64) {
         if let Some(entry) = self.entry(hash) {
             entry.store(0, Relaxed);
         }
     }
 
     /// Returns a key's LFU counter or LRU period.
-    pub fn state(&self, hash: u64) -> Option<u8> {
+    pub(crate) fn state(&self, hash: u64) -> Option<u8> {
         self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
     }
 
     /// Returns a period's start time in milliseconds since the epoch.
-    pub fn start_of(&self, period: u8) -> u64 {
+    pub(crate) fn start_of(&self, period: u8) -> u64 {
         self.starts[usize::from(period)].load(Relaxed)
     }
 
     /// Advances time: decays the LFU counters, or starts a new LRU period. May scan the whole table.
-    pub fn advance(&self, now_ms: u64, decay_minutes: u64) {
+    pub(crate) fn advance(&self, now_ms: u64, decay_minutes: u64) {
         let start = &self.starts[usize::from(self.current.load(Relaxed))];
         let elapsed = now_ms.abs_diff(start.load(Relaxed));
         if self.counts {
@@ -203,7 +203,7 @@ impl UsageTable {
 }
 
 /// Returns how much an LFU counter decays in `ms` milliseconds.
-pub fn decay_in(ms: u64, decay_minutes: u64) -> u8 {
+pub(crate) fn decay_in(ms: u64, decay_minutes: u64) -> u8 {
     let steps = (ms / MINUTE_MS).checked_div(decay_minutes).unwrap_or(0);
     steps.try_into().unwrap_or(u8::MAX)
 }

@@ -27,11 +27,11 @@ const PAGES: u8 = 6;
 const BLOB_LEAF: u8 = 7;
 
 /// Appends entries to a buffer.
-pub struct EntryWriter<'a>(pub &'a mut Vec<u8>);
+pub(crate) struct EntryWriter<'a>(pub(crate) &'a mut Vec<u8>);
 
 impl EntryWriter<'_> {
     /// Writes the whole derived state of a region.
-    pub fn region(&mut self, state: &RegionState, partitions: Partitions) {
+    pub(crate) fn region(&mut self, state: &RegionState, partitions: Partitions) {
         let hashes = (0..BRANCHES).flat_map(|branch| state.tree.leaves(branch));
         hashes
             .enumerate()
@@ -57,7 +57,7 @@ impl EntryWriter<'_> {
 
     /// Writes the change of one head row. `hash` is the change of its Merkle leaf.
     #[inline]
-    pub fn head(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
+    pub(crate) fn head(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
         self.hash(leaf, hash);
         let (counts, may_expire) = count_changes(before, after);
         self.numbers(COUNTS, counts);
@@ -72,12 +72,12 @@ impl EntryWriter<'_> {
     }
 
     #[inline]
-    pub fn size(&mut self, change: &DataSize) {
+    pub(crate) fn size(&mut self, change: &DataSize) {
         self.numbers(SIZE, change.sums());
     }
 
     /// Writes that the region has paged values, and that these leaves refer to blobs.
-    pub fn pages(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
+    pub(crate) fn pages(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
         self.0.put_u8(PAGES);
         blob_leaves
             .into_iter()
@@ -85,7 +85,7 @@ impl EntryWriter<'_> {
     }
 
     #[inline]
-    pub fn finish(self, latest: Stamp) {
+    pub(crate) fn finish(self, latest: Stamp) {
         self.0.push(END);
         self.0.put_u64(latest.0);
     }
@@ -126,7 +126,7 @@ impl EntryWriter<'_> {
 
 /// The sum of the entries that were read for one region.
 #[derive(Default)]
-pub struct DerivedState {
+pub(crate) struct DerivedState {
     tree: HashTree,
     counts: [i64; 4],
     size: [i64; 4],
@@ -139,7 +139,7 @@ pub struct DerivedState {
 
 impl DerivedState {
     /// Adds one list of entries. Sums wrap, because notes are read before their checkpoint.
-    pub fn add(&mut self, reader: &mut Reader) -> Decoded<()> {
+    pub(crate) fn add(&mut self, reader: &mut Reader) -> Decoded<()> {
         loop {
             match reader.u8()? {
                 LEAF_HASH => self.tree.toggle(read_leaf(reader)?, reader.u128()?),
@@ -166,7 +166,7 @@ impl DerivedState {
     }
 
     /// Moves the result into a newly opened region, and returns the latest stamp.
-    pub fn restore(self, state: &mut RegionState, checkpoint: CheckpointState) -> Stamp {
+    pub(crate) fn restore(self, state: &mut RegionState, checkpoint: CheckpointState) -> Stamp {
         state.tree = self.tree;
         state.add_counts(self.counts);
         state.size = DataSize::of_sums(self.size);

@@ -43,7 +43,7 @@ const WARMED_AT_ONCE: usize = if cfg!(test) { 3 } else { 256 };
 
 /// How a region's stored checkpoint relates to its derived state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum CheckpointState {
+pub(crate) enum CheckpointState {
     #[default]
     Absent,
     Current,
@@ -77,7 +77,7 @@ impl Checkpoints<'_> {
     }
 
     /// Returns whether the notes have grown enough to slow a start: by default, after about a million writes.
-    pub fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
         self.replica.committer.last().0.saturating_sub(written_at)
             > self.least_rows().saturating_pow(2)
@@ -212,7 +212,7 @@ impl Checkpoints<'_> {
 
     /// Loads the next keys of a restored region into the row cache, the expiry index and the list of range tombstones.
     /// Returns false when all regions are done. Blocks.
-    pub fn warm_up(&self) -> Result<bool, Fault> {
+    pub(crate) fn warm_up(&self) -> Result<bool, Fault> {
         let mut cold = self.replica.checkpoint_progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
             self.replica.row_cache.set_cold(false);

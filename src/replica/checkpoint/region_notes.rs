@@ -26,7 +26,7 @@ const COVERED: u16 = 1 << 14;
 
 /// Appends the dots that a region's clock gained, if there are any.
 #[inline]
-pub fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
+pub(crate) fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
     if !gained.is_empty() {
         put_region(region, out);
         put_dots(out, gained);
@@ -34,7 +34,7 @@ pub fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
 }
 
 /// Returns the note that cancels a region's earlier dots.
-pub fn cancel_notes(region: Region) -> Vec<u8> {
+pub(crate) fn cancel_notes(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
     put_dots(&mut out, &[]);
@@ -43,7 +43,7 @@ pub fn cancel_notes(region: Region) -> Vec<u8> {
 
 /// Begins a note of changes to the derived state, if the region has a checkpoint to add them to.
 #[inline]
-pub fn note_derived<'a>(
+pub(crate) fn note_derived<'a>(
     state: &mut RegionState,
     mut region: Region,
     out: &'a mut Vec<u8>,
@@ -67,14 +67,14 @@ pub(super) fn covered_note(mut region: Region) -> Vec<u8> {
 
 /// The changes that the stored notes add to each region's record and checkpoint.
 #[derive(Default)]
-pub struct ReplayedNotes {
-    pub clocks: BTreeMap<Region, Clock>,
-    pub derived: BTreeMap<Region, DerivedState>,
+pub(crate) struct ReplayedNotes {
+    pub(crate) clocks: BTreeMap<Region, Clock>,
+    pub(crate) derived: BTreeMap<Region, DerivedState>,
 }
 
 impl ReplayedNotes {
     /// Adds the notes of the next batch.
-    pub fn add(&mut self, raw: Bytes) -> Decoded<()> {
+    pub(crate) fn add(&mut self, raw: Bytes) -> Decoded<()> {
         let mut reader = Reader::new(raw);
         while reader.remaining() > 0 {
             let mut region = read_region(&mut reader)?;

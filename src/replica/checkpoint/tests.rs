@@ -96,7 +96,7 @@ fn random_writes_survive_kills_between_checkpoints() {
                     lengths.insert(key, len);
                 }
                 45..55 => {
-                    change(&replica, |draft| draft.delete(&key.to_be_bytes()).map(drop));
+                    change(&replica, |draft| draft.remove(&key.to_be_bytes()).map(drop));
                     lengths.remove(&key);
                 }
                 55..68 => checkpoint(&replica),
@@ -145,7 +145,7 @@ fn keys_expire_before_the_warm_up() {
     let mut expired = std::collections::BTreeSet::new();
     for _ in 0..10 {
         for found in replica.reclaimer().expired(REGION, 107, 100).unwrap() {
-            change(&replica, |draft| draft.delete(&found.key).map(drop));
+            change(&replica, |draft| draft.remove(&found.key).map(drop));
             expired.insert(found.key);
         }
     }

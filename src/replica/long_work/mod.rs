@@ -28,22 +28,22 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 pub(super) use self::reservation::Access;
-pub use self::reservation::{Demand, Length};
+pub(crate) use self::reservation::{Demand, Length};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts::storage::LONG_WORK_RECHECK;
 use crate::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
 use crate::model::{Fault, KeySet};
 
 /// Processing this many bytes counts as the work of one row.
-pub const ROW_BYTES: usize = 1_024;
+pub(crate) const ROW_BYTES: usize = 1_024;
 /// An operation on fewer rows is never refused for lack of memory.
 const MEASURED_ROWS: usize = 32;
 
 /// Called on the thread of an operation that has become long-running. The returned guard is dropped when the operation ends.
-pub type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
+pub(crate) type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
 
 /// The registry of keys held by long-running operations.
-pub struct LongWork {
+pub(crate) struct LongWork {
     /// The number of rows at which an operation counts as long-running.
     rows: usize,
     held: Mutex<Vec<(Region, Arc<KeySet>)>>,
@@ -99,20 +99,20 @@ impl LongWork {
     }
 
     /// Installs the callback that runs when an operation becomes long-running. Call it once.
-    pub fn on_begin(&self, announce: OnLongWork) {
+    pub(crate) fn on_begin(&self, announce: OnLongWork) {
         let _ = self.on_begin.set(announce);
     }
 
     /// Returns whether an operation on this many rows counts as long-running.
     #[inline]
-    pub fn is_long(&self, rows: usize) -> bool {
+    pub(crate) fn is_long(&self, rows: usize) -> bool {
         rows >= self.rows
     }
 
     /// Returns whether a long-running operation holds any of these keys. `keys` is called only if the region has such an
     /// operation.
     #[inline]
-    pub fn holds(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    pub(crate) fn holds(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         self.count.load(Ordering::Relaxed) > 0 && self.holds_any(region, keys)
     }
 
@@ -125,7 +125,7 @@ impl LongWork {
     }
 
     /// Returns whether a long-running operation holds keys of a partition, in any database.
-    pub fn holds_in(&self, partition: Partition) -> bool {
+    pub(crate) fn holds_in(&self, partition: Partition) -> bool {
         let held = self.held.lock();
         held.iter().any(|(at, _)| at.partition == partition)
     }
@@ -139,7 +139,7 @@ impl LongWork {
 
     /// Returns false immediately if the keys are free. Otherwise waits until any long-running operation ends or a short timeout
     /// passes, and returns true.
-    pub async fn wait(&self, region: Region, keys: &KeySet) -> bool {
+    pub(crate) async fn wait(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
         let is_held = overlaps(&self.held.lock(), region, keys);
         if is_held {
@@ -176,14 +176,14 @@ fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bo
 impl Effort {
     /// Starts counting rows, after the region's lock is acquired.
     #[inline]
-    pub fn begin(&mut self, region: Region) {
+    pub(crate) fn begin(&mut self, region: Region) {
         self.region = Some(region);
         self.rows.set(0);
     }
 
     /// Resets the tracking, before the region's lock is released.
     #[inline]
-    pub fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         self.begin_commit();
         self.stopped.set(None);
         self.growth = None;
@@ -195,7 +195,7 @@ impl Effort {
     /// Allows the operation to be stopped for running long (`when_long`) or for lack of memory (`may_refuse`). It must not have
     /// changed anything yet.
     #[inline]
-    pub fn allow_stops(&mut self, when_long: bool, may_refuse: bool) {
+    pub(crate) fn allow_stops(&mut self, when_long: bool, may_refuse: bool) {
         self.stops = when_long;
         if may_refuse && HEADROOM.is_limited() {
             (self.may_refuse, self.growth) = (true, Some(HEADROOM.growth().into()));
@@ -204,13 +204,13 @@ impl Effort {
 
     /// Claims the memory needed to commit `rows` rows. Fails if the operation must stop.
     #[inline]
-    pub fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
+    pub(crate) fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
         self.grow(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
     /// Prevents further stops, because the operation is about to change rows.
     #[inline]
-    pub fn begin_commit(&mut self) {
+    pub(crate) fn begin_commit(&mut self) {
         (self.stops, self.may_refuse) = (false, false);
     }
 
@@ -226,20 +226,20 @@ impl Effort {
 
     /// Returns why the operation was stopped, if it was. Callers must check this, because a command may ignore the error.
     #[inline]
-    pub fn stopped(&self) -> Option<Stop> {
+    pub(crate) fn stopped(&self) -> Option<Stop> {
         self.stopped.get()
     }
 
     /// Marks the operation as stopped, and returns the error that aborts its command.
     #[cold]
-    pub fn stop(&self, why: Stop) -> Fault {
+    pub(crate) fn stop(&self, why: Stop) -> Fault {
         self.stopped.set(self.stopped.get().or(Some(why)));
         Fault::Stopped
     }
 
     /// Counts rows that are about to be accessed. Fails if the operation must stop.
     #[inline]
-    pub fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
+    pub(crate) fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
         self.grow(Growth::measure)?;
         if all.is_long(self.rows.get()) {
@@ -258,7 +258,7 @@ impl Effort {
     }
 
     /// Notes all keys of the locked region as held. Work in several regions [announces](Held::announce) itself in one of them.
-    pub fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
+    pub(crate) fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
             let held = long.insert(all.hold(region, Arc::new(KeySet::all())));
@@ -268,14 +268,14 @@ impl Effort {
         }
     }
 
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.rows.get()
     }
 }
 
 impl Held {
     /// Runs the [`OnLongWork`] callback on the operation's thread. May block briefly.
-    pub fn announce(&mut self) {
+    pub(crate) fn announce(&mut self) {
         self.announcement = self
             .all
             .on_begin

@@ -25,18 +25,18 @@ use crate::replica::region_table::{Locked, RegionTable};
 
 /// The keys that a command declares, and its expected duration.
 #[derive(Clone, Copy)]
-pub struct Demand<'a> {
+pub(crate) struct Demand<'a> {
     /// Returns the declared keys; called only if a long-running operation is involved. A command that accesses other keys
     /// restarts with all keys.
-    pub keys: &'a dyn Fn() -> KeySet,
-    pub length: Length,
+    pub(crate) keys: &'a dyn Fn() -> KeySet,
+    pub(crate) length: Length,
     /// Whether the operation may be refused for lack of memory, as client commands may.
-    pub may_refuse: bool,
+    pub(crate) may_refuse: bool,
 }
 
 /// An operation's expected duration, which decides whether it locks the region or reserves its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Length {
+pub(crate) enum Length {
     /// Starts under the region's lock, and restarts with a key reservation if it runs long.
     Unknown,
     /// Reserves its keys immediately.
@@ -47,7 +47,7 @@ pub enum Length {
 
 impl Demand<'static> {
     /// Requests all keys of a region, under its lock. Such an operation is never restarted.
-    pub const WHOLE: Self = Demand {
+    pub(crate) const WHOLE: Self = Demand {
         keys: &KeySet::all,
         length: Length::Any,
         may_refuse: false,
@@ -136,7 +136,7 @@ impl Access<'_> {
     /// Claims the dots up to `last` for a draft. If this returns false, the draft must be evaluated again from the state's new
     /// counter.
     #[inline]
-    pub fn take_dots(&mut self, last: u64) -> bool {
+    pub(crate) fn take_dots(&mut self, last: u64) -> bool {
         match self {
             Access::Locked(_) => true,
             Access::Reserved(reservation) => reservation.take_dots(last),

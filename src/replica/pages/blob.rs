@@ -20,15 +20,15 @@ use crate::storage::{BlobWriter, Blobs, Store, StoreError};
 
 /// A store's blob files, and the ids of those awaiting deletion.
 pub(super) struct BlobStore {
-    pub files: Arc<dyn Blobs>,
-    pub unused: Mutex<Vec<u64>>,
+    pub(crate) files: Arc<dyn Blobs>,
+    pub(crate) unused: Mutex<Vec<u64>>,
 }
 
 /// A handle that keeps a blob from being deleted.
 pub(super) struct Blob {
-    pub id: u64,
-    pub len: usize,
-    pub store: Arc<BlobStore>,
+    pub(crate) id: u64,
+    pub(crate) len: usize,
+    pub(crate) store: Arc<BlobStore>,
 }
 
 /// The blobs that stored rows refer to, with reference counts. A clone is cheap, and keeps all its blobs alive.
@@ -36,14 +36,14 @@ pub(super) struct Blob {
 pub(super) struct BlobTable(RedBlackTreeMapSync<u64, (Arc<Blob>, usize)>);
 
 /// A blob that is being written. Dropped unfinished, it is deleted.
-pub struct NewBlob {
+pub(crate) struct NewBlob {
     writer: Box<dyn BlobWriter>,
     written: usize,
     blob: Blob,
 }
 
 impl BlobStore {
-    pub fn of(store: &dyn Store) -> Arc<BlobStore> {
+    pub(crate) fn of(store: &dyn Store) -> Arc<BlobStore> {
         Arc::new(BlobStore {
             files: store.blobs(),
             unused: Mutex::default(),
@@ -53,7 +53,7 @@ impl BlobStore {
 
 impl Blob {
     /// Returns the blob that backs `text`, if it belongs to `store`.
-    pub fn of(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
+    pub(crate) fn of(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
         let LargeText::Open(source) = text.large()? else {
             return None;
         };
@@ -87,23 +87,23 @@ impl Default for BlobTable {
 }
 
 impl BlobTable {
-    pub fn get(&self, id: u64) -> Result<Arc<Blob>, Fault> {
+    pub(crate) fn get(&self, id: u64) -> Result<Arc<Blob>, Fault> {
         let found = self.0.get(&id).map(|(blob, _)| blob.clone());
         found.ok_or_else(|| Fault::Store(format!("blob {id:016x} is not known")))
     }
 
-    pub fn ids(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
         self.0.keys().copied()
     }
 
     /// Increments a blob's reference count.
-    pub fn add(&mut self, blob: Arc<Blob>) {
+    pub(crate) fn add(&mut self, blob: Arc<Blob>) {
         let uses = self.0.get(&blob.id).map_or(0, |(_, uses)| *uses);
         self.0.insert_mut(blob.id, (blob, uses + 1));
     }
 
     /// Increments the reference count of each blob that a stored cell refers to.
-    pub fn add_named(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
+    pub(crate) fn add_named(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
         let texts = stored.texts().filter_map(Text::paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
             let (id, len) = (extent.blob, extent.len);
@@ -119,7 +119,7 @@ impl BlobTable {
     }
 
     /// Decrements a blob's reference count, and returns the blob.
-    pub fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
+    pub(crate) fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
         check!(
             self.0.contains_key(&id),
             "blob {id:016x} is released more often than it is referenced"
@@ -148,13 +148,13 @@ impl NewBlob {
     }
 
     /// Appends bytes. Blocks.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.written += bytes.len();
         self.writer.write(bytes).map_err(unwritten)
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
-    pub fn finish(self) -> Result<Text, Fault> {
+    pub(crate) fn finish(self) -> Result<Text, Fault> {
         self.finish_blob().map(|blob| Text::open(blob))
     }
 

@@ -30,7 +30,7 @@ struct FrozenText {
 
 impl FrozenPages {
     /// Returns a handle that reads a value from this snapshot.
-    pub fn open(self: &Arc<Self>, paged: &Paged) -> Text {
+    pub(crate) fn open(self: &Arc<Self>, paged: &Paged) -> Text {
         Text::open(Arc::new(FrozenText {
             pages: self.clone(),
             paged: paged.clone(),
@@ -38,7 +38,11 @@ impl FrozenPages {
     }
 
     /// Loads a cell's paged values into memory. Values of at least `open_from` bytes become read handles instead.
-    pub fn resolve(self: &Arc<Self>, cell: &mut Cell, open_from: usize) -> Result<(), Fault> {
+    pub(crate) fn resolve(
+        self: &Arc<Self>,
+        cell: &mut Cell,
+        open_from: usize,
+    ) -> Result<(), Fault> {
         for text in cell.texts_mut() {
             if let Some(open) = text.paged().map(|paged| self.open(paged)) {
                 *text = if open.len() < open_from {
@@ -53,7 +57,7 @@ impl FrozenPages {
 }
 
 /// Loads a cell's paged values into memory, reading directly from `store`.
-pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
+pub(crate) fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large() {
         return Ok(());
     }

@@ -29,10 +29,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-pub use self::blob::NewBlob;
+pub(crate) use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
 pub(super) use self::frozen::FrozenPages;
-pub use self::frozen::load_stored;
+pub(crate) use self::frozen::load_stored;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;
 use self::reclaim::Garbage;
@@ -67,7 +67,7 @@ struct Pending {
 }
 
 /// Keeps a blob that was written in advance for a buffer, so that storing that buffer needs no further file write.
-pub struct Prepared {
+pub(crate) struct Prepared {
     pages: Arc<Pages>,
     bytes: Bytes,
 }
@@ -101,7 +101,7 @@ impl Pages {
     }
 
     /// Returns this node's memory budget for large data in transit.
-    pub fn budget(&self) -> &Arc<Budget> {
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
@@ -120,18 +120,18 @@ impl Pages {
     }
 
     /// Starts writing a blob of `len` bytes. Blocks.
-    pub fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
+    pub(crate) fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 
     /// Returns whether storing these bytes would have to write a blob under the region's lock.
     #[inline]
-    pub fn needs_preparing(&self, bytes: &Bytes) -> bool {
+    pub(crate) fn needs_preparing(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob && !self.prepared.lock().contains_key(&place(bytes))
     }
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
-    pub fn prepare(self: &Arc<Self>, bytes: Bytes) -> Result<Prepared, Fault> {
+    pub(crate) fn prepare(self: &Arc<Self>, bytes: Bytes) -> Result<Prepared, Fault> {
         let blob = self.blob_of(&bytes.clone().into())?;
         self.prepared.lock().insert(place(&bytes), blob);
         let pages = self.clone();

@@ -30,11 +30,11 @@ pub(in crate::replica) struct PageChanges {
 }
 
 impl PageChanges {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.adopted.is_empty() && self.released.is_empty()
     }
 
-    pub fn changes(&self) -> impl Iterator<Item = Change> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = Change> {
         self.rows.iter().map(|(key, value)| Change {
             space: Space::Pages,
             key: key.clone(),
@@ -43,7 +43,7 @@ impl PageChanges {
     }
 
     /// Frees the pages and blobs of all values in a stored cell.
-    pub fn free_all(&mut self, stored: &Cell) {
+    pub(crate) fn free_all(&mut self, stored: &Cell) {
         let all = stored.texts().filter_map(Text::paged);
         all.for_each(|paged| self.free(paged));
     }

@@ -14,7 +14,7 @@ use crate::storage::Ticket;
 impl Pages {
     /// Converts the deltas' large values for sending, and returns the encoded pieces of their intent. Blocks if a piece needs a
     /// blob.
-    pub fn pieces_of(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn pieces_of(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
         for delta in &mut *deltas {
             replace_pieces(delta, |row, piece| {
                 let is_large = piece.large().is_some() || piece.len() > self.sizes.paged;

@@ -34,7 +34,7 @@ struct DeletedText {
 }
 
 impl Garbage {
-    pub fn note(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
+    pub(crate) fn note(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
         self.blobs
             .extend(blobs.into_iter().map(|blob| (ticket, blob)));
         self.texts.extend(texts.into_iter().map(|id| DeletedText {
@@ -73,7 +73,7 @@ impl Pages {
         Ok(())
     }
 
-    pub fn has_garbage(&self) -> bool {
+    pub(crate) fn has_garbage(&self) -> bool {
         let garbage = self.garbage.lock();
         !garbage.blobs.is_empty()
             || !garbage.texts.is_empty()
@@ -82,7 +82,7 @@ impl Pages {
     }
 
     /// Deletes unused blobs and one batch of the pages of deleted values. Returns whether more pages remain. Blocks.
-    pub fn reclaim(&self) -> Result<bool, Fault> {
+    pub(crate) fn reclaim(&self) -> Result<bool, Fault> {
         let committed = self.committer.committed();
         self.pending.lock().forget_until(committed);
         let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;

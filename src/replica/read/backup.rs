@@ -29,7 +29,12 @@ pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Se
 
 impl RowReader<'_> {
     /// Returns whether a row was deleted here: this replica has seen all versions in `said`, and the row is empty.
-    pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
+    pub(crate) fn has_removed(
+        &self,
+        region: Region,
+        row: &Bytes,
+        said: &Cell,
+    ) -> Result<bool, Fault> {
         let seen = self
             .regions
             .existing(region)
@@ -58,7 +63,7 @@ impl RowReader<'_> {
 
     /// Returns two identical snapshots of a region's rows, with values fully loaded. Afterwards `tap` records exactly the changes
     /// made after the snapshots.
-    pub fn copy_region_twice(
+    pub(crate) fn copy_region_twice(
         &self,
         region: Region,
         tap: Option<&Tap>,

@@ -21,7 +21,7 @@ use crate::ring::slot::Token;
 
 impl RowReader<'_> {
     /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
-    pub fn prefetch<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub(crate) fn prefetch<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
             let some: SmallVec<[_; AT_ONCE]> = keys.by_ref().take(AT_ONCE).collect();
@@ -33,7 +33,7 @@ impl RowReader<'_> {
     }
 
     /// Like [`RowReader::prefetch`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
-    pub fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
+    pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(AT_ONCE) {
             let stats = self.row_cache.access_stats();
@@ -50,7 +50,7 @@ impl RowReader<'_> {
     }
 
     /// Prefetches the first row of each delta that is about to be applied.
-    pub fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
+    pub(crate) fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
         let hashes = rows
             .clone()

@@ -89,11 +89,11 @@ fn is_index(row: &[u8]) -> bool {
 
 /// The prefix of the key being scanned, and the dots that its range tombstones hide.
 #[derive(Debug, Default)]
-pub struct Hiding(Option<(Vec<u8>, Clock)>);
+pub(crate) struct Hiding(Option<(Vec<u8>, Clock)>);
 
 impl Hiding {
     /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `clear` is the region's range tombstone.
-    pub fn shown(
+    pub(crate) fn shown(
         &mut self,
         row: &[u8],
         raw: &[u8],
@@ -105,7 +105,7 @@ impl Hiding {
     }
 
     /// Removes hidden versions from a cell. Returns whether anything is left to replicate.
-    pub fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
+    pub(crate) fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
         let Some((tag, _)) = RowKey::split(row) else {
             return false;
         };

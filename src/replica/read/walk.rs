@@ -54,7 +54,11 @@ impl RowReader<'_> {
 
     /// Returns the keys whose earliest deadline is within `period`. Finds only keys whose expiry index entry is in memory.
     /// Blocks.
-    pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
+    pub(crate) fn keys_expiring(
+        &self,
+        region: Region,
+        period: Range<u64>,
+    ) -> Result<Vec<Bytes>, Fault> {
         let tokens = self
             .regions
             .existing(region)
@@ -75,7 +79,7 @@ impl RowReader<'_> {
     }
 
     /// Calls `each` with every key of a region and its head row. Blocks.
-    pub fn each_head(
+    pub(crate) fn each_head(
         &self,
         region: Region,
         mut each: impl FnMut(&[u8], &Cell),

@@ -19,11 +19,11 @@ use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
 
 /// The approximate memory usage of one index entry.
-pub const DEADLINE_BYTES: u64 = 32;
+pub(crate) const DEADLINE_BYTES: u64 = 32;
 
 /// The deadlines of a region's keys, in order.
 #[derive(Debug, Default)]
-pub struct ExpiryIndex {
+pub(crate) struct ExpiryIndex {
     /// The number of keys with each (deadline, token) pair, since two keys may share both.
     keys: BTreeMap<(u64, Token), u32>,
     sum: ExpirySum,
@@ -67,15 +67,15 @@ type MovedDeadline = (Token, Option<u64>, Option<u64>);
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct ExpirySum {
-    pub keys: u64,
+pub(crate) struct ExpirySum {
+    pub(crate) keys: u64,
     /// The sum of the deadlines, in milliseconds since the epoch.
-    pub ms: u128,
+    pub(crate) ms: u128,
 }
 
 impl ExpiryIndex {
     /// Creates an index whose deadlines are all spilled.
-    pub fn of_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
+    pub(crate) fn of_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
         let mut index = ExpiryIndex {
             sum,
             ..ExpiryIndex::default()
@@ -90,7 +90,7 @@ impl ExpiryIndex {
     }
 
     /// Returns a lower bound for the deadlines of each leaf, or `u64::MAX` if it has none.
-    pub fn earliest_by_leaf(&self, leaf_of: impl Fn(Token) -> usize) -> [u64; LEAVES] {
+    pub(crate) fn earliest_by_leaf(&self, leaf_of: impl Fn(Token) -> usize) -> [u64; LEAVES] {
         let mut earliest = self
             .spilled
             .as_ref()
@@ -108,7 +108,7 @@ impl ExpiryIndex {
     }
 
     /// Adds entries for deadlines that a checkpoint has already counted. Does nothing once the index was reset or has spilled.
-    pub fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
+    pub(crate) fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
         if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
             self.keys.extend(entries);
             self.spilled.take_if(|_| is_last);
@@ -116,7 +116,7 @@ impl ExpiryIndex {
     }
 
     /// Returns an index that only collects deadline changes, for [`ExpiryIndex::rejoin`].
-    pub fn of_moves() -> ExpiryIndex {
+    pub(crate) fn of_moves() -> ExpiryIndex {
         ExpiryIndex {
             moves: Some(Vec::new()),
             ..ExpiryIndex::default()
@@ -124,7 +124,7 @@ impl ExpiryIndex {
     }
 
     /// Applies the deadline changes that `part` has collected.
-    pub fn rejoin(&mut self, part: &ExpiryIndex) {
+    pub(crate) fn rejoin(&mut self, part: &ExpiryIndex) {
         for &(token, before, after) in part.moves.iter().flatten() {
             self.moved(token, before, after);
         }
@@ -132,7 +132,7 @@ impl ExpiryIndex {
 
     /// Moves the deadline of a row of `token` from `before` to `after`, in milliseconds since the
     /// epoch.
-    pub fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
+    pub(crate) fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
         if before == after {
             return;
         }
@@ -169,12 +169,12 @@ impl ExpiryIndex {
         true
     }
 
-    pub fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.keys.len()
     }
 
     /// Keeps the `most` earliest entries, and reduces the others to one earliest deadline per Merkle leaf.
-    pub fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
+    pub(crate) fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
         while self.keys.len() > most
             && let Some(((end, token), _)) = self.keys.pop_last()
         {
@@ -186,7 +186,7 @@ impl ExpiryIndex {
 
     /// Returns the Merkle leaves that may contain expired keys without an index entry: first any partly scanned leaf, then the
     /// most overdue.
-    pub fn due_leaves(&self, now: u64) -> Vec<usize> {
+    pub(crate) fn due_leaves(&self, now: u64) -> Vec<usize> {
         let Some(spilled) = &self.spilled else {
             return Vec::new();
         };
@@ -198,7 +198,7 @@ impl ExpiryIndex {
     }
 
     /// Starts or resumes scanning a leaf. Returns the token at which to resume, or 0 for the start of the leaf.
-    pub fn begin_visit(&mut self, leaf: usize) -> u64 {
+    pub(crate) fn begin_visit(&mut self, leaf: usize) -> u64 {
         let Some(spilled) = &mut self.spilled else {
             return 0;
         };
@@ -210,7 +210,7 @@ impl ExpiryIndex {
     }
 
     /// Records the result of scanning part of a leaf: the `earliest` deadline found, and the token at which to resume, if any.
-    pub fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
+    pub(crate) fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
         let Some(spilled) = &mut self.spilled else {
             return;
         };
@@ -224,12 +224,12 @@ impl ExpiryIndex {
         }
     }
 
-    pub fn sum(&self) -> ExpirySum {
+    pub(crate) fn sum(&self) -> ExpirySum {
         self.sum
     }
 
     /// Returns the earliest deadline, or a lower bound on it if entries were dropped to save memory.
-    pub fn first(&self) -> Option<u64> {
+    pub(crate) fn first(&self) -> Option<u64> {
         let exact = self.keys.first_key_value().map(|((end, _), _)| *end);
         let spilled = self
             .spilled
@@ -239,7 +239,7 @@ impl ExpiryIndex {
     }
 
     /// Returns the tokens of the in-memory entries whose deadline is within `period`.
-    pub fn within(&self, period: std::ops::Range<u64>) -> Vec<Token> {
+    pub(crate) fn within(&self, period: std::ops::Range<u64>) -> Vec<Token> {
         let from = self
             .keys
             .range((period.start.saturating_sub(1), Token::MAX)..);
@@ -248,7 +248,7 @@ impl ExpiryIndex {
     }
 
     /// Returns the tokens of up to `limit` entries that have expired at `now`, choosing the earliest deadlines.
-    pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
+    pub(crate) fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
         self.keys
             .keys()
             .take_while(|(end, _)| *end < now)
@@ -259,7 +259,7 @@ impl ExpiryIndex {
 }
 
 /// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
-pub fn end_of(row: &Cell) -> Option<u64> {
+pub(crate) fn end_of(row: &Cell) -> Option<u64> {
     end_of_text(row)
         .into_iter()
         .chain(

@@ -24,7 +24,7 @@ const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
 
 impl Reclaimer<'_> {
     /// Trims the expiry indexes if together they exceed their memory budget, a fraction of `cache_bytes`.
-    pub fn spill_deadlines(&self, cache_bytes: u64) {
+    pub(crate) fn spill_deadlines(&self, cache_bytes: u64) {
         let most = usize::try_from(cache_bytes / ONE_IN / DEADLINE_BYTES).unwrap_or(usize::MAX);
         let entries = |region| Some((region, self.regions.peek(region)?.expiry_index.entries()));
         let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
@@ -83,7 +83,7 @@ impl Reclaimer<'_> {
     }
 
     /// Drops most rank counts and tracked range tombstones from memory. Call it when the row cache cannot shrink further.
-    pub fn shed(&self) {
+    pub(crate) fn shed(&self) {
         for mut state in self
             .regions
             .all()
@@ -99,7 +99,7 @@ impl Reclaimer<'_> {
     }
 
     /// Reloads keys with range tombstones for one region whose list was trimmed and has since become empty. Blocks.
-    pub fn relist(&self) -> Result<(), Fault> {
+    pub(crate) fn relist(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.peek(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))

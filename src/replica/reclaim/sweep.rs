@@ -21,16 +21,21 @@ use crate::storage::{Space, Ticket};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expired {
-    pub key: Bytes,
+pub(crate) struct Expired {
+    pub(crate) key: Bytes,
     /// The expired fields; empty if the whole key has expired.
-    pub fields: BTreeSet<Bytes>,
+    pub(crate) fields: BTreeSet<Bytes>,
 }
 
 impl Reclaimer<'_> {
     /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Reads only those
     /// keys, and the Merkle leaves whose dropped index entries are due.
-    pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
+    pub(crate) fn expired(
+        &self,
+        region: Region,
+        now: u64,
+        limit: usize,
+    ) -> Result<Vec<Expired>, Fault> {
         let mut due = self
             .regions
             .existing(region)
@@ -119,7 +124,7 @@ impl Reclaimer<'_> {
 
     /// If rows hidden by the region's range tombstone still need purging, returns the commit ticket after which they are all in
     /// the store.
-    pub fn hidden_until(&self, region: Region) -> Option<Ticket> {
+    pub(crate) fn hidden_until(&self, region: Region) -> Option<Ticket> {
         self.regions
             .existing(region)
             .and_then(|state| state.hidden_until)
@@ -129,7 +134,7 @@ impl Reclaimer<'_> {
     /// on, or none when there is nothing left to do. Neither counts nor digest change: they left those when they were
     /// hidden (see rule 9 (digests)). `found` is what [`Reclaimer::hidden_until`] said before the first of these looks: a
     /// clear that came since hides rows that they may have missed.
-    pub fn purge(
+    pub(crate) fn purge(
         &self,
         region: Region,
         found: Ticket,
@@ -164,7 +169,7 @@ impl Reclaimer<'_> {
 
     /// Lets go of a region's clear if its clock covers it. To be called when all that [`Reclaimer::purge`] did is in the
     /// store; a clear that came since stays.
-    pub fn drop_clear(&self, region: Region) -> Result<(), Fault> {
+    pub(crate) fn drop_clear(&self, region: Region) -> Result<(), Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
@@ -202,7 +207,7 @@ impl Reclaimer<'_> {
 
     /// Scans up to `limit` rows of a key starting at `from`, and deletes the versions that the key's range tombstones hide.
     /// Returns the row at which to resume, or `None` when done. Counts and digest do not change.
-    pub fn purge_key(
+    pub(crate) fn purge_key(
         &self,
         region: Region,
         head: &Bytes,
@@ -238,7 +243,7 @@ impl Reclaimer<'_> {
     }
 
     /// What a key's clearings hide: what [`Reclaimer::purge_key`] takes out, to be given to [`Reclaimer::purged_key`].
-    pub fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
+    pub(crate) fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
         Ok(self
             .reader
             .cell(region, head)?
@@ -248,7 +253,12 @@ impl Reclaimer<'_> {
 
     /// Records that the versions in `hidden` were purged from the store. Versions hidden since then
     /// remain to be purged.
-    pub fn purged_key(&self, region: Region, head: &Bytes, hidden: &Clock) -> Result<(), Fault> {
+    pub(crate) fn purged_key(
+        &self,
+        region: Region,
+        head: &Bytes,
+        hidden: &Clock,
+    ) -> Result<(), Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
@@ -270,7 +280,7 @@ impl Reclaimer<'_> {
     }
 
     /// Returns a key's range tombstones with their dots. The result is empty until the rows that they hide are purged.
-    pub fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
+    pub(crate) fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
         let hidden = cell
             .summary()
@@ -320,7 +330,7 @@ impl Reclaimer<'_> {
 
     /// Whether sums are kept for a key. [`Replica::take_off`](crate::replica::Replica::take_off) is due once all owners know its
     /// tombstone, and this replica has all that they wrote before they did.
-    pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
+    pub(crate) fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(cell
             .summary()

@@ -14,23 +14,23 @@ use crate::replica::Intake;
 pub(in crate::replica) struct Overgrown(Mutex<Vec<(Region, Bytes)>>);
 
 impl Overgrown {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
-    pub fn note(&self, region: Region, row: Bytes) {
+    pub(crate) fn note(&self, region: Region, row: Bytes) {
         self.0.lock().push((region, row));
     }
 }
 
 impl Reclaimer<'_> {
     /// Whether [`Reclaimer::reclaim_space`] has anything to do.
-    pub fn has_space_to_reclaim(&self) -> bool {
+    pub(crate) fn has_space_to_reclaim(&self) -> bool {
         self.pages.has_garbage() || !self.overgrown.is_empty()
     }
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
-    pub fn reclaim_space(&self) -> Result<bool, Fault> {
+    pub(crate) fn reclaim_space(&self) -> Result<bool, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         if self.pages.reclaim()? {
             return Ok(true);

@@ -30,20 +30,20 @@ const SAMPLE: (u64, u64) = (128, 16_384);
 const MOST_VICTIMS: u64 = 1024;
 
 #[derive(Debug, Clone, Copy)]
-pub struct RegionSize {
-    pub keys: u64,
+pub(crate) struct RegionSize {
+    pub(crate) keys: u64,
     expiring: u64,
     data: DataSize,
 }
 
 impl RegionSize {
     /// Returns the region's size as `max-data` counts it.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.data.bytes()
     }
 
     /// Returns an upper bound on the number of keys that `policy` may evict.
-    pub fn eligible(&self, policy: EvictionPolicy) -> u64 {
+    pub(crate) fn eligible(&self, policy: EvictionPolicy) -> u64 {
         if policy.is_volatile {
             self.expiring
         } else {
@@ -54,18 +54,18 @@ impl RegionSize {
 
 /// A key to evict.
 #[derive(Debug)]
-pub struct Victim {
-    pub db: Db,
-    pub key: Bytes,
+pub(crate) struct Victim {
+    pub(crate) db: Db,
+    pub(crate) key: Bytes,
     /// When it was last written, in milliseconds since the epoch.
-    pub written_ms: u64,
+    pub(crate) written_ms: u64,
     bytes: u64,
     /// The eviction priority; the lowest is evicted first.
     rank: (u8, u64),
 }
 
 /// Samples keys to choose which to evict.
-pub struct VictimPicker {
+pub(crate) struct VictimPicker {
     /// The token at which each region's next sample begins.
     cursors: BTreeMap<Region, u64>,
     /// The number of keys sampled since an evictable key was last found.
@@ -75,7 +75,7 @@ pub struct VictimPicker {
 
 impl Reclaimer<'_> {
     /// Returns a region's size, or `None` if the region is locked. With `waits`, first waits briefly for the lock.
-    pub fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
+    pub(crate) fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
             let tally = state.tally();
             RegionSize {
@@ -93,7 +93,7 @@ impl Reclaimer<'_> {
 }
 
 impl VictimPicker {
-    pub fn new(seed: u64) -> VictimPicker {
+    pub(crate) fn new(seed: u64) -> VictimPicker {
         VictimPicker {
             cursors: BTreeMap::new(),
             keys_read_without_victim: 0,
@@ -103,7 +103,7 @@ impl VictimPicker {
 
     /// Chooses keys to evict, totalling up to about `bytes`. Returns `None` if the policy allows evicting no key of these
     /// regions. Blocks.
-    pub fn pick(
+    pub(crate) fn pick(
         &mut self,
         replica: &Replica,
         mut regions: Vec<(Region, RegionSize)>,

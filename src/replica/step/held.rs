@@ -31,20 +31,20 @@ use crate::storage::Space;
 pub(super) struct HeldRegions<'a> {
     evaluator: &'a StepEvaluator<'a>,
     demand: Demand<'a>,
-    pub states: BTreeMap<Region, Access<'a>>,
+    pub(crate) states: BTreeMap<Region, Access<'a>>,
     entered: Vec<Region>,
     /// Collects the keys that are read.
     used: Option<&'a RefCell<Vec<KeyId>>>,
     /// The number of `entered` regions that are registered as held by a long-running operation.
     noted: usize,
     /// The rows and memory used by the whole step.
-    pub effort: Effort,
+    pub(crate) effort: Effort,
     /// A region that could not be locked, which forces the step to restart.
-    pub contended: Option<Region>,
+    pub(crate) contended: Option<Region>,
 }
 
 impl<'a> HeldRegions<'a> {
-    pub fn new(
+    pub(crate) fn new(
         evaluator: &'a StepEvaluator<'a>,
         demand: Demand<'a>,
         used: Option<&'a RefCell<Vec<KeyId>>>,
@@ -68,7 +68,7 @@ impl<'a> HeldRegions<'a> {
     }
 
     /// Locks a region or reserves its keys, unless the step already holds it.
-    pub fn hold(&mut self, region: Region) -> Result<(), Fault> {
+    pub(crate) fn hold(&mut self, region: Region) -> Result<(), Fault> {
         if self.states.contains_key(&region) {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl<'a> HeldRegions<'a> {
     }
 
     /// Returns why the step was stopped, other than by lock contention.
-    pub fn stopped(&self) -> Option<Stop> {
+    pub(crate) fn stopped(&self) -> Option<Stop> {
         let of_regions = || {
             self.states
                 .values()
@@ -109,7 +109,7 @@ impl<'a> HeldRegions<'a> {
 
     /// Claims the draft's dots in every region. If this returns false, other dots were reserved and the draft must be evaluated
     /// again.
-    pub fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
+    pub(crate) fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
         let mut has_all = true;
         for (region, state) in &mut self.states {
             has_all &= changes
@@ -121,7 +121,7 @@ impl<'a> HeldRegions<'a> {
 
     /// Counts rows across all regions. If the step as a whole is long-running, registers its regions as held, so that other
     /// requests wait asynchronously.
-    pub fn spend(&mut self, rows: usize) -> Result<(), Fault> {
+    pub(crate) fn spend(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
         self.effort.spend(rows, long_work)?;
         let share = self.effort.rows() / self.entered.len().clamp(1, MOST_RESERVED);

@@ -15,7 +15,7 @@ use crate::replica::region::RegionState;
 impl StepEvaluator<'_> {
     /// Runs `change` over a draft without applying it, and adds the accessed keys to `used`. If anything changed, returns the
     /// last dot and a delta for each locked region. `change` may be restarted.
-    pub fn draft_step<T, E: From<Fault>>(
+    pub(crate) fn draft_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         used: &RefCell<Vec<KeyId>>,
@@ -53,7 +53,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Reads the rows of one key for a draft on another node.
-    pub fn read_rows<T>(
+    pub(crate) fn read_rows<T>(
         &self,
         key: KeyId,
         read: impl FnOnce(&mut RegionRows) -> Result<T, Fault>,
@@ -66,7 +66,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Issues `count` dots of a region to a draft on another node.
-    pub fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
+    pub(crate) fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
         let mut state = self.regions.lock_for(region, &KeySet::default)?;
         let last = state.dot(state.counter);
         if count > 0 {
@@ -81,14 +81,14 @@ impl StepEvaluator<'_> {
 
     /// Makes later increments in a region start new counter shares, because a step of unknown outcome may have changed the
     /// current ones. See rule 3 (counters).
-    pub fn close_shares(&self, region: Region) {
+    pub(crate) fn close_shares(&self, region: Region) {
         if let Some(mut state) = self.regions.existing_beside(region) {
             (state.forgot, state.noted) = (state.counter, true);
         }
     }
 
     /// Returns the time and hybrid timestamp for a new draft.
-    pub fn moment(&self, now: u64) -> Moment {
+    pub(crate) fn moment(&self, now: u64) -> Moment {
         self.stamps.tick(now)
     }
 

@@ -45,7 +45,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns the Merkle root and clock hash of each used region of a partition. Replicas with equal values need no sync.
-    pub fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
+    pub(crate) fn digests(&self, databases: u16, partition: Partition) -> Vec<(Region, u128, u64)> {
         let dbs = (0..databases).map(|db| Db(db as u8)).chain([Db::OWN]);
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
@@ -61,7 +61,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns the current branch hashes of a region's Merkle tree.
-    pub fn branches(&self, region: Region) -> Vec<u128> {
+    pub(crate) fn branches(&self, region: Region) -> Vec<u128> {
         self.regions
             .existing(region)
             .map_or_else(|| vec![0; BRANCHES], |state| state.tree.branches().to_vec())
@@ -76,7 +76,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns a row's Merkle leaf.
-    pub fn leaf(&self, row: &[u8]) -> Option<u16> {
+    pub(crate) fn leaf(&self, row: &[u8]) -> Option<u16> {
         RowKey::token_of(row).map(|token| leaf_of(self.partitions, token) as u16)
     }
 
@@ -213,7 +213,7 @@ impl AntiEntropy<'_> {
     /// page ended; returns where this one ends. Local rows in that range that the copy lacks are
     /// merged with an empty cell, since the copy may have seen the deletion of rows that another
     /// copy brought. An empty page covers the rest of the region.
-    pub fn restore_rows(
+    pub(crate) fn restore_rows(
         &self,
         region: Region,
         from: &Bytes,

@@ -20,17 +20,17 @@ const STEP_BYTES: usize = 256 << 10;
 
 /// One batch of results from a search for large values.
 #[derive(Default)]
-pub struct LargeRows {
+pub(crate) struct LargeRows {
     /// The rows that have large values, each with its known damaged parts.
-    pub rows: Vec<(Bytes, Vec<DamagedPart>)>,
-    pub bytes: usize,
+    pub(crate) rows: Vec<(Bytes, Vec<DamagedPart>)>,
+    pub(crate) bytes: usize,
     /// The row at which the next batch starts.
-    pub next: Option<Bytes>,
+    pub(crate) next: Option<Bytes>,
 }
 
 impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
-    pub fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
+    pub(crate) fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
         let (mut found, mut fault) = (LargeRows::default(), None);
         if !self.regions.existing(region).is_some_and(|it| it.has_pages) {
             return Ok(found);
@@ -59,7 +59,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Opens the large values of a row. Blocks.
-    pub fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
         let state = self.regions.lock(region);
         let mut rows = self.reader.rows(&state);
         let cell = rows.head(row)?;
@@ -68,7 +68,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Replaces the bytes of a row's damaged versions with a peer's `copies`. Returns whether all were repaired. Blocks.
-    pub fn repair_values(
+    pub(crate) fn repair_values(
         &self,
         region: Region,
         row: Bytes,

@@ -18,17 +18,17 @@ const MOST: usize = 1_000;
 
 /// The anti-entropy pulls of a region that are in progress.
 #[derive(Debug, Default)]
-pub struct SyncsInFlight(Vec<Pull>);
+pub(crate) struct SyncsInFlight(Vec<Pull>);
 
 #[derive(Debug)]
 pub(super) struct Pull {
-    pub peer: Arc<Snapshot>,
+    pub(crate) peer: Arc<Snapshot>,
     /// The region's clock when the pull began.
-    pub had: Clock,
+    pub(crate) had: Clock,
     /// The dots of versions superseded or deleted locally since the pull began.
-    pub gone: Clock,
+    pub(crate) gone: Clock,
     /// The dots of versions that this pull deleted because the peer appeared not to hold them.
-    pub dropped: Clock,
+    pub(crate) dropped: Clock,
     /// Whether all expected versions are verified to have arrived.
     is_proven: bool,
     /// The rows to compare again; `None` once there were too many to track.
@@ -75,13 +75,13 @@ impl SyncsInFlight {
 
     /// Returns empty records of the same pulls, for a reservation's private state. No pull begins or ends until
     /// [`SyncsInFlight::rejoin`].
-    pub fn split_off(&self) -> SyncsInFlight {
+    pub(crate) fn split_off(&self) -> SyncsInFlight {
         let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
         SyncsInFlight(self.0.iter().map(blank).collect())
     }
 
     /// Merges the records that a reservation collected in `part`.
-    pub fn rejoin(&mut self, part: &mut SyncsInFlight) {
+    pub(crate) fn rejoin(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
             pull.gone.join(&part.gone);
             let both = pull.doubtful.take().zip(part.doubtful.take());
@@ -91,12 +91,12 @@ impl SyncsInFlight {
     }
 
     /// Records versions that were removed here, or superseded before they arrived.
-    pub fn note_gone(&mut self, dots: &Clock) {
+    pub(crate) fn note_gone(&mut self, dots: &Clock) {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
     }
 
     /// Records versions that are deleted because the peer whose clock is `by` does not hold them.
-    pub fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
+    pub(crate) fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
         for pull in self
             .0
             .iter_mut()
@@ -106,13 +106,13 @@ impl SyncsInFlight {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Marks a row that gains versions for another comparison with each peer that had seen them. If a pull delivered them, `by`
     /// must be that pull's own clock object, because pulls are identified by its address.
-    pub fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
+    pub(crate) fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
             if is_its_own || !dots.iter().any(|dot| peer.clock.contains(*dot)) {
@@ -126,7 +126,7 @@ impl SyncsInFlight {
     }
 
     /// Records that a row was just compared with the peer whose clock is `by`, and needs no further comparison.
-    pub fn note_compared(&mut self, row: &Bytes, by: &Clock) {
+    pub(crate) fn note_compared(&mut self, row: &Bytes, by: &Clock) {
         for pull in self
             .0
             .iter_mut()
@@ -151,7 +151,7 @@ impl SyncsInFlight {
     }
 
     /// Returns whether the pull from `peer` must compare any row again.
-    pub fn has_doubts(&self, peer: &Snapshot) -> bool {
+    pub(crate) fn has_doubts(&self, peer: &Snapshot) -> bool {
         let is_sure = |pull: &Pull| pull.doubtful.as_ref().is_some_and(BTreeSet::is_empty);
         self.0
             .iter()

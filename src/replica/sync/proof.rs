@@ -85,13 +85,13 @@ impl AntiEntropy<'_> {
     }
 
     /// Counts rows that a pull failed to transfer.
-    pub fn note_missed(&self, rows: usize) {
+    pub(crate) fn note_missed(&self, rows: usize) {
         self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
     /// Returns the rows that pulls have missed since the node started: 0 unless something is wrong.
-    pub fn missed(&self) -> u64 {
+    pub(crate) fn missed(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }
 

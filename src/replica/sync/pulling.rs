@@ -53,7 +53,7 @@ impl Pulling {
     }
 
     /// Returns whether any row must be compared again.
-    pub fn is_doubtful(&self) -> bool {
+    pub(crate) fn is_doubtful(&self) -> bool {
         self.replica
             .regions
             .lock(self.region)
@@ -62,7 +62,7 @@ impl Pulling {
     }
 
     /// Takes the rows that must be compared with the peer's again. `None` if there were too many.
-    pub fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
+    pub(crate) fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
         let mut state = self.replica.regions.lock(self.region);
         state.syncs_in_flight.take_doubtful(&self.peer)
     }

@@ -51,7 +51,7 @@ pub enum RangeContents {
 /// A key range, and a description of the requesting node's rows in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    pub key_range: KeyRange,
+    pub(crate) key_range: KeyRange,
     pub said: RangeContents,
 }
 
@@ -68,7 +68,7 @@ pub fn described_row_count(key_ranges: &[Described]) -> usize {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageEnd {
     /// The index in the request of the key range in which the response ends.
-    pub key_range: u32,
+    pub(crate) key_range: u32,
     /// The first row that was not compared.
     pub row: Bytes,
 }

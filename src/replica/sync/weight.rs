@@ -4,7 +4,7 @@ use super::compare::LeafRows;
 use crate::causality::{Cell, Text};
 
 /// The fixed cost of looking up, merging and writing a row, expressed in bytes.
-pub const ROW_COST: usize = 256;
+pub(crate) const ROW_COST: usize = 256;
 
 /// Returns the bytes that a row counts towards a response's size limit.
 pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
@@ -13,7 +13,7 @@ pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
 }
 
 /// Returns the number of rows and their approximate size in bytes.
-pub fn weigh(rows: &LeafRows) -> (usize, usize) {
+pub(crate) fn weigh(rows: &LeafRows) -> (usize, usize) {
     (
         rows.len(),
         rows.iter()

@@ -17,17 +17,17 @@ use crate::base::kind::Kind;
 use crate::peer::Awaited;
 
 /// Identifies a blocked client by its node and an id that this node assigned.
-pub type WaiterId = (NodeId, u64);
+pub(crate) type WaiterId = (NodeId, u64);
 
 /// The awaited key, and the type that it must hold; `None` if any change wakes the client.
-pub type Wanted = (Db, Bytes, Option<Kind>);
+pub(crate) type Wanted = (Db, Bytes, Option<Kind>);
 
 /// The key index that makes a woken client retry all its keys.
-pub const ALL: u64 = u64::MAX;
+pub(crate) const ALL: u64 = u64::MAX;
 
 /// A node's queues of blocked clients.
 #[derive(Default)]
-pub struct Queues {
+pub(crate) struct Queues {
     state: Mutex<State>,
     /// Whether any client is blocked. Usually none is, and a write then costs only one atomic load here.
     any: AtomicBool,
@@ -56,7 +56,7 @@ struct Queue {
 }
 
 /// A blocked client and its position in the queues of its keys.
-pub struct Waiter {
+pub(crate) struct Waiter {
     who: WaiterId,
     place: u64,
     db: Db,
@@ -80,7 +80,7 @@ enum Turn {
 impl Queues {
     /// Queues a client for its keys, keeping its position if it has one. The receiver yields the index of the key to retry, or
     /// closes if the client is removed from the queue.
-    pub fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
+    pub(crate) fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if let Some(waiter) = state.waiters.get(&who) {
@@ -124,7 +124,7 @@ impl Queues {
     }
 
     /// Takes a client out of all queues.
-    pub fn leave(&self, who: WaiterId) {
+    pub(crate) fn leave(&self, who: WaiterId) {
         let mut state = self.state.lock();
         let Some(waiter) = state.waiters.remove(&who) else {
             return;
@@ -145,24 +145,24 @@ impl Queues {
     }
 
     /// Empties all queues, which notifies every blocked client that it must queue again.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.state.lock() = State::default();
         self.any.store(false, Ordering::SeqCst);
         self.moved.notify_waiters();
     }
 
     /// Notifies blocked clients that keys may have changed coordinator.
-    pub fn note_move(&self) {
+    pub(crate) fn note_move(&self) {
         self.moved.notify_waiters();
     }
 
     /// Returns whether any client is blocked.
-    pub fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
     /// Returns the ids of a key's queues, one per awaited type.
-    pub fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
+    pub(crate) fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
         let state = self.state.lock();
         let first = (db, key.clone(), None);
         let queues = state
@@ -173,7 +173,7 @@ impl Queues {
     }
 
     /// Returns the ids of all queues, each with its key's fingerprint at the last wake-up.
-    pub fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
+    pub(crate) fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
         self.state
             .lock()
             .queues
@@ -183,7 +183,7 @@ impl Queues {
     }
 
     /// Returns how many keys have blocked clients, and how many of those have a client that also wakes on deletion.
-    pub fn key_counts(&self) -> (u64, u64) {
+    pub(crate) fn key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
             state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
@@ -195,7 +195,7 @@ impl Queues {
         (keys.len() as u64, going as u64)
     }
 
-    pub fn waiters(&self) -> Vec<WaiterId> {
+    pub(crate) fn waiters(&self) -> Vec<WaiterId> {
         self.state.lock().waiters.keys().copied().collect()
     }
 

@@ -48,7 +48,7 @@ use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
 
 /// Queues blocked clients and wakes them.
-pub struct Waiters {
+pub(crate) struct Waiters {
     core: Arc<CoordinatorCore>,
     /// Shared with waiting clients, which must not keep the replica open.
     queues: Arc<Queues>,
@@ -272,7 +272,7 @@ impl Waiters {
 
     /// Wakes clients whose keys changed without a wake-up, and removes the clients of nodes that are down. Call about twice a
     /// second.
-    pub async fn repair_queues(self: &Arc<Self>) {
+    pub(crate) async fn repair_queues(self: &Arc<Self>) {
         if !self.queues.any() {
             return;
         }
@@ -359,7 +359,7 @@ impl Waiters {
     }
 
     /// Returns the queues of the keys that this node coordinates.
-    pub fn queues(&self) -> &Queues {
+    pub(crate) fn queues(&self) -> &Queues {
         &self.queues
     }
 }
@@ -469,12 +469,12 @@ async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
 }
 
 /// Returns whether a blocking command's reply means that it found no data.
-pub fn is_nothing(reply: &Reply) -> bool {
+pub(crate) fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
 /// Returns the command to retry after an empty first attempt, with time-dependent arguments such as `$` fixed to that attempt.
-pub fn from_then_on(task: Task, reply: Reply) -> Task {
+pub(crate) fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {
             args: args.into_iter().collect(),

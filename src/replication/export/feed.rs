@@ -33,14 +33,14 @@ const TAP_BYTES: usize = 256 << 20;
 
 /// The export feeds that are open on this node.
 #[derive(Default)]
-pub struct Feeds {
+pub(crate) struct Feeds {
     gate: Arc<Gate>,
     open: SourceTable<Arc<Feed>, MAX_FEEDS>,
 }
 
 impl Feeds {
     /// The gate at which new writes wait while an export takes its snapshot.
-    pub fn gate(&self) -> &Arc<Gate> {
+    pub(crate) fn gate(&self) -> &Arc<Gate> {
         &self.gate
     }
 }
@@ -65,7 +65,7 @@ struct Output {
 }
 
 /// Runs one operation on the export feed with this id.
-pub async fn run_feed_step(
+pub(crate) async fn run_feed_step(
     coordinator: &Arc<Coordinator>,
     number: u64,
     step: FeedStep,

@@ -7,29 +7,29 @@ use tokio::sync::Notify;
 
 /// Blocks new writes while any [`Closed`] guard exists.
 #[derive(Default)]
-pub struct Gate {
+pub(crate) struct Gate {
     closers: AtomicUsize,
     opened: Notify,
 }
 
 /// Keeps a gate closed.
-pub struct Closed(Arc<Gate>);
+pub(crate) struct Closed(Arc<Gate>);
 
 impl Gate {
     /// Closes the gate until the returned guard is dropped.
-    pub fn close(self: &Arc<Self>) -> Closed {
+    pub(crate) fn close(self: &Arc<Self>) -> Closed {
         self.closers.fetch_add(1, Ordering::SeqCst);
         Closed(self.clone())
     }
 
     /// Whether writes have to wait.
     #[inline]
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closers.load(Ordering::SeqCst) > 0
     }
 
     /// Waits until the gate is open.
-    pub async fn pass(&self) {
+    pub(crate) async fn pass(&self) {
         loop {
             let opened = self.opened.notified();
             if !self.is_closed() {

@@ -18,7 +18,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::sleep;
 
 pub(super) use self::feed::Feeds;
-pub use self::feed::run_feed_step;
+pub(crate) use self::feed::run_feed_step;
 pub use self::summary::ExportSummary;
 use super::Coordinator;
 use super::fetch::{PartError, PartReader};
@@ -148,7 +148,7 @@ impl Export {
     }
 
     /// Measures the snapshots of all nodes concurrently, and returns the totals.
-    pub async fn measure(&self) -> Result<ExportSummary, ExportError> {
+    pub(crate) async fn measure(&self) -> Result<ExportSummary, ExportError> {
         let parts = self.sources.iter().map(|node| async {
             loop {
                 match self.ask(*node, FeedStep::Measure).await? {

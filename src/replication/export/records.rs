@@ -21,11 +21,11 @@ pub(super) struct Records {
     /// The bytes of the current value that have not been returned yet.
     rest: Bytes,
     /// The totals of the records read so far.
-    pub summary: ExportSummary,
+    pub(crate) summary: ExportSummary,
 }
 
 impl Records {
-    pub fn new(copies: Vec<CopiedRows>, now: u64, version: Option<RdbVersion>) -> Records {
+    pub(crate) fn new(copies: Vec<CopiedRows>, now: u64, version: Option<RdbVersion>) -> Records {
         let rows: CopiedRows = Box::new(copies.into_iter().flatten());
         Records {
             rows: rows.peekable(),
@@ -38,7 +38,7 @@ impl Records {
     }
 
     /// The next bytes, and whether they are the last.
-    pub fn read(&mut self) -> Result<(Bytes, bool), Fault> {
+    pub(crate) fn read(&mut self) -> Result<(Bytes, bool), Fault> {
         let mut out = Vec::new();
         let mut more = true;
         while more && out.len() < CHUNK_BYTES {

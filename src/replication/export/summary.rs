@@ -32,7 +32,7 @@ impl ExportSummary {
     }
 
     /// Returns a warning for each kind of data that a server loading the snapshot may lose.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let counts = [
             (
                 "Hash fields written without their expiry, which this version cannot hold",
@@ -68,7 +68,7 @@ impl ExportSummary {
     }
 
     /// Reads what [`ExportSummary::to_reply`] made.
-    pub fn from_reply(reply: &Reply) -> Option<ExportSummary> {
+    pub(crate) fn from_reply(reply: &Reply) -> Option<ExportSummary> {
         let figure = |name| u64::try_from(int(field(reply, name))?).ok();
         Some(ExportSummary {
             version: RdbVersion::from_number(figure("version")?)?,

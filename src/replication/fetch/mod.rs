@@ -32,14 +32,14 @@ use crate::peer::{FetchRequest, PeerRefusal, Request, Response};
 
 /// Why a part did not arrive.
 #[derive(Debug)]
-pub enum PartError {
+pub(crate) enum PartError {
     /// The link failed, or the time limit passed.
     Silent(CallError),
     Refused(PeerRefusal),
 }
 
 /// Requests parts from one peer.
-pub struct PartReader {
+pub(crate) struct PartReader {
     env: Arc<dyn Env>,
     peer: NodeId,
     /// The time limit for each part.
@@ -47,13 +47,13 @@ pub struct PartReader {
 }
 
 impl PartReader {
-    pub fn new(env: &Arc<dyn Env>, peer: NodeId, limit: Duration) -> PartReader {
+    pub(crate) fn new(env: &Arc<dyn Env>, peer: NodeId, limit: Duration) -> PartReader {
         let env = env.clone();
         PartReader { env, peer, limit }
     }
 
     /// Requests one part. A range of a loan is requested a second time if the link breaks, since reading it changes nothing.
-    pub async fn next(&self, request: FetchRequest) -> Result<Response, PartError> {
+    pub(crate) async fn next(&self, request: FetchRequest) -> Result<Response, PartError> {
         let may_repeat = matches!(request, FetchRequest::Read(..));
         let request = Request::Fetch(request);
         let call = async {
@@ -84,7 +84,7 @@ pub(super) struct OpenSource {
 
 impl OpenSource {
     /// Requests one part, with the request that `request` builds from the number of the source.
-    pub async fn next(
+    pub(crate) async fn next(
         &self,
         request: impl FnOnce(u64) -> FetchRequest,
     ) -> Result<Response, PartError> {

@@ -7,7 +7,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Up to `MAX` sources by number, each with the time of its last use.
-pub struct SourceTable<T, const MAX: usize = { usize::MAX }>(Mutex<BTreeMap<u64, (T, Instant)>>);
+pub(crate) struct SourceTable<T, const MAX: usize = { usize::MAX }>(
+    Mutex<BTreeMap<u64, (T, Instant)>>,
+);
 
 impl<T, const MAX: usize> Default for SourceTable<T, MAX> {
     fn default() -> Self {
@@ -17,7 +19,7 @@ impl<T, const MAX: usize> Default for SourceTable<T, MAX> {
 
 impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
     /// Adds a source. Returns false if the table is full.
-    pub fn insert(&self, number: u64, source: T) -> bool {
+    pub(crate) fn insert(&self, number: u64, source: T) -> bool {
         let mut all = self.0.lock();
         let fits = all.len() < MAX;
         if fits {
@@ -27,7 +29,7 @@ impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
     }
 
     /// Returns a source, and resets its idle time.
-    pub fn touch(&self, number: u64) -> Option<T> {
+    pub(crate) fn touch(&self, number: u64) -> Option<T> {
         let mut all = self.0.lock();
         let (source, used) = all.get_mut(&number)?;
         *used = Instant::now();
@@ -35,20 +37,20 @@ impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
     }
 
     /// Runs `access` on a source without resetting its idle time.
-    pub fn with<R>(&self, number: u64, access: impl FnOnce(&mut T) -> R) -> Option<R> {
+    pub(crate) fn with<R>(&self, number: u64, access: impl FnOnce(&mut T) -> R) -> Option<R> {
         Some(access(&mut self.0.lock().get_mut(&number)?.0))
     }
 
-    pub fn last_used(&self, number: u64) -> Option<Instant> {
+    pub(crate) fn last_used(&self, number: u64) -> Option<Instant> {
         self.0.lock().get(&number).map(|(_, used)| *used)
     }
 
-    pub fn remove(&self, number: u64) {
+    pub(crate) fn remove(&self, number: u64) {
         self.0.lock().remove(&number);
     }
 
     /// Drops each source that `keep` rejects, given the source and its idle time.
-    pub fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
         let mut all = self.0.lock();
         all.retain(|_, (source, used)| keep(source, used.elapsed()));
     }

@@ -22,7 +22,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// Returns the result of the write that failed. A collection may then be partly restored.
-    pub async fn restore_key(
+    pub(crate) async fn restore_key(
         self: &Arc<Self>,
         db: Db,
         key: &Bytes,
@@ -72,7 +72,7 @@ impl Coordinator {
     }
 
     /// Loads the function libraries in the rows of [`LIBRARIES_KEY`].
-    pub async fn restore_libraries(
+    pub(crate) async fn restore_libraries(
         self: &Arc<Self>,
         rows: Vec<(Bytes, Cell)>,
         replace: bool,

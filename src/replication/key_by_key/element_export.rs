@@ -82,7 +82,7 @@ static INTERNAL: [Spec; 8] = [
 ];
 
 /// Looks up an internal command by name.
-pub fn internal(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn internal(name: &[u8]) -> Option<&'static Spec> {
     INTERNAL
         .iter()
         .chain(&transaction::INTERNAL)
@@ -93,15 +93,15 @@ pub fn internal(name: &[u8]) -> Option<&'static Spec> {
 
 /// A snapshot of a key without the elements of its collections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyOutline {
+pub(crate) struct KeyOutline {
     /// The causal context of the read.
-    pub context: Bytes,
+    pub(crate) context: Bytes,
     /// The key's string value and its siblings.
-    pub image: Option<Image>,
+    pub(crate) image: Option<Image>,
     /// Whether the key holds collections.
-    pub more: bool,
+    pub(crate) more: bool,
     /// When the collections expire.
-    pub ends: Deadline,
+    pub(crate) ends: Deadline,
 }
 
 /// `.IMAGE key`: returns the causal context, whether the key holds collections, their expiry time, and then the value and expiry
@@ -128,7 +128,7 @@ fn image(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Parses the reply of [`image`].
-pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
+pub(crate) fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
         (parts.next(), parts.next(), parts.next())
@@ -281,7 +281,7 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
 }
 
 /// Formats an expiry time as a command argument; -1 means no expiry.
-pub fn text_of(deadline: Deadline) -> Bytes {
+pub(crate) fn text_of(deadline: Deadline) -> Bytes {
     deadline
         .ms()
         .map_or("-1".to_owned(), |ms| ms.to_string())

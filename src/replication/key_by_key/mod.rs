@@ -10,7 +10,7 @@
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
 
 mod anew;
-pub mod element_export;
+pub(crate) mod element_export;
 mod intersection;
 mod lists;
 mod set_all;
@@ -152,7 +152,13 @@ impl Fallback<'_> {
     }
 
     /// Copies a key, within a database or to another one.
-    pub async fn copy(self, source: &Bytes, target: &Bytes, db: Db, replace: bool) -> Finished {
+    pub(crate) async fn copy(
+        self,
+        source: &Bytes,
+        target: &Bytes,
+        db: Db,
+        replace: bool,
+    ) -> Finished {
         let copied = async {
             let Some(read) = self.read_image(source).await? else {
                 return Ok(Reply::Int(0).into());
@@ -167,7 +173,7 @@ impl Fallback<'_> {
     }
 
     /// Moves a key to another database, unless it is there already.
-    pub async fn move_key(self, key: &Bytes, db: Db) -> Finished {
+    pub(crate) async fn move_key(self, key: &Bytes, db: Db) -> Finished {
         let moved = async {
             let Some(read) = self.read_image(key).await? else {
                 return Ok(Reply::Int(0).into());

@@ -25,7 +25,7 @@ use crate::replication::repair::sync::SyncError;
 const ROWS_IN_LINE: usize = 256;
 
 /// Whether a delta is small and need not queue behind large work.
-pub fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
+pub(crate) fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_texts().next().is_none()
         && !is_long(delta)
@@ -34,7 +34,7 @@ pub fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
 }
 
 /// Handles [`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) and [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep).
-pub fn receive(
+pub(crate) fn receive(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     mut request: Request,

@@ -22,7 +22,7 @@ use crate::replication::{Coordinator, Finished};
 const MANY_ROWS: usize = 512;
 
 /// The receiver of requests that are fully fetched and first in their queue. The node implements it.
-pub trait RequestHandler: Send + Sync + 'static {
+pub(crate) trait RequestHandler: Send + Sync + 'static {
     fn coordinator(&self) -> &Arc<Coordinator>;
 
     /// Passes a request to its service.
@@ -33,7 +33,7 @@ pub trait RequestHandler: Send + Sync + 'static {
 }
 
 /// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
-pub fn answer(
+pub(crate) fn answer(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     request: Request,
@@ -56,7 +56,7 @@ pub fn answer(
 }
 
 /// Fetches a large request, and answers it.
-pub fn answer_lent(
+pub(crate) fn answer_lent(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     loan: Loan,

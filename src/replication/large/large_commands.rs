@@ -15,7 +15,7 @@ use crate::replication::{Coordinator, Finished, Started, Task};
 use crate::ring::Token;
 
 /// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
-pub const MANY_ARGUMENTS: usize = 4_096;
+pub(crate) const MANY_ARGUMENTS: usize = 4_096;
 
 impl Task {
     /// Returns the keys that the command names, or all keys if it names none.
@@ -58,7 +58,11 @@ impl Task {
 }
 
 /// Writes a command's large arguments to blob files before the command takes its region's lock, and then runs it.
-pub fn start_prepared(coordinator: &Arc<Coordinator>, region: Region, task: Task) -> Started {
+pub(crate) fn start_prepared(
+    coordinator: &Arc<Coordinator>,
+    region: Region,
+    task: Task,
+) -> Started {
     let coordinator = coordinator.clone();
     Started::Later(Box::pin(async move {
         let (pages, in_progress) = (

@@ -22,7 +22,7 @@ type Line = (Region, Bytes);
 
 /// FIFO queues per row and per region. Only the tail of each non-empty queue is stored.
 #[derive(Default)]
-pub struct Lines {
+pub(crate) struct Lines {
     last: Mutex<BTreeMap<Line, Last>>,
     places: AtomicUsize,
 }
@@ -35,7 +35,7 @@ struct Last {
 }
 
 /// A position in one or more queues. Dropping it lets the next waiters proceed.
-pub struct LinePlace {
+pub(crate) struct LinePlace {
     all: Arc<Lines>,
     lines: SmallVec<[Line; 1]>,
     ahead: SmallVec<[watch::Receiver<()>; 1]>,
@@ -43,7 +43,7 @@ pub struct LinePlace {
 }
 
 impl Lines {
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.places() >= MOST_IN_LINE
     }
 
@@ -53,7 +53,7 @@ impl Lines {
     }
 
     /// Whether a request is queued on any of these rows.
-    pub fn is_any_taken<'a>(
+    pub(crate) fn is_any_taken<'a>(
         &self,
         region: Region,
         mut rows: impl Iterator<Item = &'a Bytes>,
@@ -62,7 +62,7 @@ impl Lines {
     }
 
     /// Whether a request for these keys would overtake a request in the region's queue.
-    pub fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    pub(crate) fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let overlaps = |last: &Last| last.keys.overlaps(&keys());
         self.places() > 0
             && self
@@ -73,7 +73,7 @@ impl Lines {
     }
 
     /// Enters a region's queue for the given keys.
-    pub fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> LinePlace {
+    pub(crate) fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> LinePlace {
         let place = self.enter(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
             last.keys.join(keys);
@@ -82,7 +82,11 @@ impl Lines {
     }
 
     /// Enters the queues of several rows atomically, so that two requests cannot deadlock.
-    pub fn enter(self: &Arc<Self>, region: Region, rows: impl Iterator<Item = Bytes>) -> LinePlace {
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        region: Region,
+        rows: impl Iterator<Item = Bytes>,
+    ) -> LinePlace {
         let mut lines: SmallVec<[Line; 1]> = rows.map(|row| (region, row)).collect();
         lines.sort();
         lines.dedup();
@@ -109,7 +113,7 @@ impl Lines {
 
 impl LinePlace {
     /// Waits until the preceding requests have left the queues.
-    pub async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         while let Some(ahead) = self.ahead.last_mut() {
             // Nothing is sent on the channel; the wait ends when the predecessor is dropped.
             let _ = ahead.changed().await;

@@ -19,9 +19,9 @@ pub(super) type Loans = SourceTable<Lent, MOST>;
 #[derive(Clone)]
 pub(super) struct Lent {
     /// The bytes, either in memory or readable on demand.
-    pub text: Text,
+    pub(crate) text: Text,
     /// The region whose timeouts are extended while the value is being fetched.
-    pub region: Option<Region>,
+    pub(crate) region: Option<Region>,
 }
 
 /// Several buffers that are read as one value, without being concatenated.

@@ -24,7 +24,7 @@ use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 const PART_BYTES: usize = 256 * 1024;
 
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
-pub struct LongReplies {
+pub(crate) struct LongReplies {
     core: Arc<CoordinatorCore>,
     transfers: Arc<Transfers>,
     kept: SourceTable<Long>,
@@ -43,7 +43,7 @@ impl LongReplies {
     }
 
     /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
-    pub fn answer(&self, asker: NodeId, finished: Finished) -> Response {
+    pub(crate) fn answer(&self, asker: NodeId, finished: Finished) -> Response {
         let view = self.core.view.load();
         // A node that was removed may forward commands, but is refused when it asks for parts.
         let has_long = finished.reply.has_long() && view.is_member(asker);
@@ -88,7 +88,7 @@ impl LongReplies {
     }
 
     /// Returns the next elements of the long reply with this id.
-    pub async fn next_part(&self, asker: NodeId, number: u64) -> Response {
+    pub(crate) async fn next_part(&self, asker: NodeId, number: u64) -> Response {
         let Some(long) = self.kept.touch(number) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
         };
@@ -114,12 +114,12 @@ impl LongReplies {
     }
 
     /// Drops a kept reply that the peer no longer wants.
-    pub fn forget(&self, number: u64) {
+    pub(crate) fn forget(&self, number: u64) {
         self.kept.remove(number);
     }
 
     /// Drops the replies that peers have stopped fetching. Call it periodically.
-    pub fn forget_idle(&self) {
+    pub(crate) fn forget_idle(&self) {
         self.kept
             .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
@@ -226,7 +226,7 @@ fn read_all(items: Bytes) -> Decoded<Vec<Reply>> {
 }
 
 /// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
-pub async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
+pub(crate) async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
     let long = long.clone();
     blocking(env, move || long.left()).await
 }
@@ -236,7 +236,7 @@ pub async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
 ///
 /// # Errors
 /// When fewer elements can be read than were promised.
-pub async fn read_on(
+pub(crate) async fn read_on(
     env: &dyn Env,
     long: &Long,
     mut out: BytesMut,

@@ -15,24 +15,24 @@
 //!
 //! Loans and long replies are [fetched in parts](super::fetch).
 
-pub mod deltas;
-pub mod inbound;
+pub(crate) mod deltas;
+pub(crate) mod inbound;
 mod large_commands;
 mod lines;
 mod loans;
-pub mod long_replies;
+pub(crate) mod long_replies;
 mod progress_reports;
 mod receiving;
 mod sending;
 
 use std::sync::Arc;
 
-pub use self::large_commands::MANY_ARGUMENTS;
+pub(crate) use self::large_commands::MANY_ARGUMENTS;
 pub(super) use self::large_commands::start_prepared;
 use self::lines::Lines;
 use self::loans::Loans;
-pub use self::progress_reports::{Progress, ProgressGuard};
-pub use self::receiving::{TransferError, Versions};
+pub(crate) use self::progress_reports::{Progress, ProgressGuard};
+pub(crate) use self::receiving::{TransferError, Versions};
 use super::CoordinatorCore;
 use super::scripts::running::Runnings;
 use crate::base::id::Region;
@@ -65,7 +65,7 @@ impl Transfers {
 
     /// Waits asynchronously while a long-running command holds any of these keys. Stops waiting if a slow script holds the
     /// region, since requests are then refused.
-    pub async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
+    pub(crate) async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
         let long_work = self.core.replica.long_work();
         if !long_work.holds(region, KeySet::all) {
             return;
@@ -75,11 +75,11 @@ impl Transfers {
     }
 
     /// Whether a long-running command holds any of these keys, or a queued request waits for them.
-    pub fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+    pub(crate) fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.lines.has_waiting(region, keys) || self.core.replica.is_held(region, keys)
     }
 
-    pub fn turnstile(&self) -> &Turnstile {
+    pub(crate) fn turnstile(&self) -> &Turnstile {
         &self.turnstile
     }
 }

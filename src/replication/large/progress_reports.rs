@@ -60,7 +60,7 @@ impl Progress {
     }
 
     /// Whether work has run long enough to need progress reports.
-    pub fn is_worth_reporting(&self, taken: Duration) -> bool {
+    pub(crate) fn is_worth_reporting(&self, taken: Duration) -> bool {
         taken > timeouts::node::progress_report(self.timeout)
     }
 
@@ -70,7 +70,7 @@ impl Progress {
     }
 
     /// Records a peer's report of progress in these regions.
-    pub fn note_remote(&self, regions: impl Iterator<Item = Region>) {
+    pub(crate) fn note_remote(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
         regions.for_each(|region| _ = signs_now(&mut all, region));
     }
@@ -85,13 +85,13 @@ impl Progress {
     }
 
     /// Returns an extended deadline, one timeout after the last progress, if that is still in the future.
-    pub fn later(&self, region: Option<Region>) -> Option<Instant> {
+    pub(crate) fn later(&self, region: Option<Region>) -> Option<Instant> {
         let later = self.last(region)? + self.timeout;
         (later > Instant::now()).then_some(later)
     }
 
     /// Waits for `work` until `deadline`, which is extended while there is progress in `region` (anywhere for `None`).
-    pub async fn timeout_at<T>(
+    pub(crate) async fn timeout_at<T>(
         &self,
         region: Option<Region>,
         mut deadline: Instant,
@@ -107,7 +107,7 @@ impl Progress {
     }
 
     /// Waits until a progress report is due, and returns the regions to report.
-    pub async fn next_report(&self) -> Vec<Region> {
+    pub(crate) async fn next_report(&self) -> Vec<Region> {
         let pause = timeouts::node::progress_report(self.timeout);
         loop {
             let since = Instant::now();

@@ -30,7 +30,7 @@ const WINDOW: usize = 4;
 
 /// Why a large value or message could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
+pub(crate) enum TransferError {
     /// The peer did not deliver the data.
     #[error("a transfer was interrupted")]
     Broken,
@@ -40,7 +40,7 @@ pub enum TransferError {
 }
 
 /// Rows that came from a peer, or go to one.
-pub trait Versions: Send {
+pub(crate) trait Versions: Send {
     /// Iterates over the values of all versions, each with its row key and dot.
     fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
 }
@@ -74,7 +74,7 @@ struct Borrowed {
 impl Transfers {
     /// Fetches the large values of the rows in a peer's response. Hold the returned queue position until the rows are merged, so
     /// that incoming patches wait for their base.
-    pub async fn fetch_answered(
+    pub(crate) async fn fetch_answered(
         &self,
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
@@ -96,7 +96,7 @@ impl Transfers {
 
     /// Fetches the large values of `rows` into blobs. Unless `all` is set, skips the versions that this replica has seen, since
     /// applying ignores them.
-    pub async fn fetch_texts(
+    pub(crate) async fn fetch_texts(
         &self,
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
@@ -107,7 +107,7 @@ impl Transfers {
     }
 
     /// Fetches the large pieces of an intent into blobs, reusing the local copies in `known`.
-    pub async fn fetch_pieces(
+    pub(crate) async fn fetch_pieces(
         &self,
         (peer, region): (NodeId, Region),
         pieces: &mut [Text],
@@ -126,13 +126,13 @@ impl Transfers {
     }
 
     /// Notifies a peer that this node will not fetch the large values of `rows`.
-    pub fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
+    pub(crate) fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
         drop(self.borrowed(peer, rows));
     }
 
     /// Fetches and decodes the response behind a [`Response::Lent`]; returns other responses unchanged. Large values in rows are
     /// fetched separately.
-    pub async fn fetch_answer(
+    pub(crate) async fn fetch_answer(
         &self,
         peer: NodeId,
         answer: Response,
@@ -149,7 +149,7 @@ impl Transfers {
 
     /// Fetches an encoded message into memory. If `may_be_refused` is set, the message must fit the memory budget. Also returns a
     /// lower bound on the local uptime at which the last part was requested.
-    pub async fn fetch_message(
+    pub(crate) async fn fetch_message(
         &self,
         peer: NodeId,
         loan: Loan,

@@ -42,7 +42,7 @@ pub(in crate::replication) struct LentCommand<'a> {
 
 impl Transfers {
     /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
-    pub fn is_large(&self, delta: &Delta) -> bool {
+    pub(crate) fn is_large(&self, delta: &Delta) -> bool {
         delta.weight() > self.message_bytes() || has_open(delta)
     }
 
@@ -91,7 +91,7 @@ impl Transfers {
 
     /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
     /// fetches.
-    pub fn to_answer(
+    pub(crate) fn to_answer(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -136,7 +136,7 @@ impl Transfers {
     }
 
     /// Returns all bytes of a loan, for inspection.
-    pub fn lent(&self, loan: Loan) -> Option<Bytes> {
+    pub(crate) fn lent(&self, loan: Loan) -> Option<Bytes> {
         load_open(&self.loans.touch(loan.number)?.text).ok()
     }
 
@@ -153,7 +153,7 @@ impl Transfers {
     }
 
     /// Drops the loans that peers have stopped fetching. Call it periodically.
-    pub fn forget_idle(&self) {
+    pub(crate) fn forget_idle(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|Lent { region, text }, idle| {
             // The receiver may be queued behind other large work in the region.
@@ -221,7 +221,7 @@ impl Transfers {
     }
 
     /// Whether a peer can fetch large data from this node in parts. Fetching may be refused once either node has been removed.
-    pub fn lends_to(&self, peer: NodeId) -> bool {
+    pub(crate) fn lends_to(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)
     }
@@ -229,7 +229,7 @@ impl Transfers {
 
 impl LentCommand<'_> {
     /// Returns when the peer last fetched a part of the command.
-    pub fn last_read(&self) -> Option<Instant> {
+    pub(crate) fn last_read(&self) -> Option<Instant> {
         self.transfers.loans.last_used(self.number)
     }
 }

@@ -16,7 +16,7 @@ use crate::peer::{Leased, Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
 
 /// The latest lease of each partition.
-pub struct GivenLeases {
+pub(crate) struct GivenLeases {
     core: Arc<CoordinatorCore>,
     places: Vec<Mutex<Option<GivenLease>>>,
     /// Leases are not persisted, so after a restart any node may hold one until this uptime. 0 once it has passed.
@@ -50,12 +50,12 @@ impl GivenLeases {
     }
 
     /// Enables or disables the granting of leases.
-    pub fn set_on(&self, is_on: bool) {
+    pub(crate) fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
     /// Grants `holder` a lease on each partition for which its term is the latest.
-    pub fn give(&self, holder: NodeId, terms: &[(Partition, Term)]) -> Leased {
+    pub(crate) fn give(&self, holder: NodeId, terms: &[(Partition, Term)]) -> Leased {
         let ms = length_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
         let gives = |(partition, term): &&(Partition, Term)| {
@@ -88,25 +88,25 @@ impl GivenLeases {
     }
 
     /// Returns whether a lease forbids granting `term` or acknowledging a write under it. Call after adopting the term.
-    pub fn forbids(&self, partition: Partition, term: Term) -> bool {
+    pub(crate) fn forbids(&self, partition: Partition, term: Term) -> bool {
         self.forgotten_for().is_some() || self.against(partition, term).is_some()
     }
 
     /// Returns whether leases granted before a restart may still be valid. The node should not start coordinating meanwhile: it
     /// would depose other coordinators before it could write.
-    pub fn may_have_forgotten(&self) -> bool {
+    pub(crate) fn may_have_forgotten(&self) -> bool {
         self.forgotten_for().is_some()
     }
 
     /// Waits until all leases of this node's former incarnation have ended.
-    pub async fn outlast_forgotten(&self) {
+    pub(crate) async fn outlast_forgotten(&self) {
         while let Some(left) = self.forgotten_for() {
             sleep(left).await;
         }
     }
 
     /// Returns whether any granted lease may still be valid.
-    pub fn any_lasts(&self) -> bool {
+    pub(crate) fn any_lasts(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
             |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);
@@ -114,7 +114,7 @@ impl GivenLeases {
     }
 
     /// Waits until no lease conflicts with these terms. Reachable holders release their leases immediately.
-    pub async fn outlast(&self, terms: &[(Partition, Term)]) {
+    pub(crate) async fn outlast(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {
             if let Some(lease) = self.against(*partition, *term) {

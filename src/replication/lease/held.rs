@@ -45,7 +45,7 @@ struct Lessor {
 
 /// The invalidation count before a request to a peer. The response is ignored if leases were invalidated meanwhile.
 #[derive(Debug, Clone, Copy)]
-pub struct LeaseMark(u64);
+pub(crate) struct LeaseMark(u64);
 
 /// The leases that one peer is asked for.
 #[derive(Debug, Clone)]
@@ -80,7 +80,7 @@ impl HeldLeases {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    pub fn is_on(&self) -> bool {
+    pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
@@ -170,7 +170,7 @@ impl HeldLeases {
     }
 
     /// Resolves when reads would run out of leases before the next regular ping.
-    pub async fn until_urged(&self) {
+    pub(crate) async fn until_urged(&self) {
         self.urge.notified().await;
     }
 
@@ -215,13 +215,13 @@ impl HeldLeases {
         }
     }
 
-    pub fn mark(&self) -> LeaseMark {
+    pub(crate) fn mark(&self) -> LeaseMark {
         LeaseMark(self.voided.load(Ordering::SeqCst))
     }
 
     /// Records that these partitions were synced from a voting peer, which may then be asked for leases. `mark` was taken before
     /// the sync.
-    pub fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
+    pub(crate) fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
         for partition in partitions {
             self.unless_voided(*partition, mark, |lessors| {
                 if lessors.iter().all(|it| it.node != node) {
@@ -236,7 +236,7 @@ impl HeldLeases {
     }
 
     /// Drops the leases from nodes that may have lost state, and all leases when the layout changes.
-    pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
+    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
         let incarnation = |view: &ClusterView, node| {
             let standing = view.nodes.get(&node);
             standing.map(|it| it.member.incarnation)

@@ -14,8 +14,8 @@ mod held;
 
 use std::time::Duration;
 
-pub use self::given::GivenLeases;
-pub use self::held::{HeldLeases, LeaseMark, LeaseRequest};
+pub(crate) use self::given::GivenLeases;
+pub(crate) use self::held::HeldLeases;
 
 /// The maximum lease duration. Longer leases would save few pings, and delay every restart and takeover.
 const LONGEST_MS: u64 = 250;

@@ -1,6 +1,6 @@
 //! Commands that span regions: multi-key steps, scans and flushes.
 
 mod clear;
-pub mod one_step;
-pub mod scan;
-pub mod sweep_error;
+pub(crate) mod one_step;
+pub(crate) mod scan;
+pub(crate) mod sweep_error;

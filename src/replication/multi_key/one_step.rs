@@ -45,7 +45,7 @@ impl Coordinator {
 impl MultiKey<'_> {
     /// Returns whether work on arbitrary keys can run as one step. The `REPORT` option rules this out, since it covers only one
     /// partition.
-    pub fn takes_steps(self, quorum: Quorum) -> bool {
+    pub(crate) fn takes_steps(self, quorum: Quorum) -> bool {
         let view = self.core.view.load();
         (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
     }

@@ -41,7 +41,7 @@ pub enum ScanScope {
 }
 
 /// A page of keys in token order, and the cursor of the next page.
-pub type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
+pub(crate) type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
 
 /// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
 pub(in crate::replication) fn is_asked(
@@ -66,7 +66,7 @@ impl Coordinator {
     }
 
     /// Runs a call that concerns many partitions, limited to those of `scope`.
-    pub async fn sweep_in(
+    pub(crate) async fn sweep_in(
         self: &Arc<Self>,
         scope: ScanScope,
         call: ClusterCall,
@@ -168,7 +168,7 @@ impl Coordinator {
         reply.map_or_else(Finished::not_done, Finished::reply)
     }
 
-    pub fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
+    pub(crate) fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
         KeyScanner {
             coordinator: self,
             core: &self.core,
@@ -178,7 +178,7 @@ impl Coordinator {
 
 /// Lists and counts keys at the coordinators of their partitions.
 #[derive(Clone, Copy)]
-pub struct KeyScanner<'a> {
+pub(crate) struct KeyScanner<'a> {
     coordinator: &'a Arc<Coordinator>,
     core: &'a CoordinatorCore,
 }
@@ -370,7 +370,7 @@ impl KeyScanner<'_> {
     }
 
     /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the region.
-    pub async fn page_here(
+    pub(crate) async fn page_here(
         self,
         region: Region,
         token: u64,
@@ -456,7 +456,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns a database's key statistics, summed over all partitions.
-    pub async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
+    pub(crate) async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
 
@@ -486,7 +486,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the local key statistics, summed over `regions`.
-    pub async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
+    pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
         self.core.replica.intake().check_sound()?;
         let _pinned = self.coordinator.syncs.pin(regions);
         if !takeover::await_settled(self.coordinator, regions).await {

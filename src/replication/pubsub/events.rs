@@ -19,13 +19,13 @@ use crate::replication::Task;
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
 pub(in crate::replication) struct Noted {
-    pub events: Vec<Event>,
-    pub news: Vec<News>,
-    pub monitored: ScriptLines,
+    pub(crate) events: Vec<Event>,
+    pub(crate) news: Vec<News>,
+    pub(crate) monitored: ScriptLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
-    pub expired: usize,
+    pub(crate) expired: usize,
     /// The offsets added to the digests of watched keys that were written without being changed.
-    pub offsets: Vec<(Bytes, u128)>,
+    pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 
 impl Publisher {
@@ -62,7 +62,7 @@ impl Publisher {
             .for_each(|news| _ = self.publish(news));
     }
 
-    pub fn notify(&self, noted: impl IntoIterator<Item = Event>) {
+    pub(crate) fn notify(&self, noted: impl IntoIterator<Item = Event>) {
         let classes = self.classes();
         for event in noted.into_iter().filter(|it| classes.has(it.class)) {
             self.publish_event(classes, event);
@@ -134,18 +134,18 @@ impl Publisher {
     }
 
     /// Publishes one keyspace event of the generic class.
-    pub fn notify_generic(&self, db: Db, name: &'static str, key: &Bytes) {
+    pub(crate) fn notify_generic(&self, db: Db, name: &'static str, key: &Bytes) {
         if self.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
             self.notify([Event::new(Classes::GENERIC, name, db, key)]);
         }
     }
 
-    pub fn set_classes(&self, classes: Classes) {
+    pub(crate) fn set_classes(&self, classes: Classes) {
         self.classes.store(classes.0, Ordering::Relaxed);
     }
 
-    pub fn classes(&self) -> Classes {
+    pub(crate) fn classes(&self) -> Classes {
         Classes(self.classes.load(Ordering::Relaxed))
     }
 }

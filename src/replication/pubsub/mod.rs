@@ -1,9 +1,9 @@
 //! Delivers published messages and keyspace events to the subscribers of all nodes.
 
 pub mod events;
-pub mod monitors;
-pub mod publish;
-pub mod subscriber_counts;
+pub(crate) mod monitors;
+pub(crate) mod publish;
+pub(crate) mod subscriber_counts;
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +13,7 @@ use super::CoordinatorCore;
 use crate::memory::Budget;
 
 /// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
-pub struct Publisher {
+pub(crate) struct Publisher {
     core: Arc<CoordinatorCore>,
     /// This node's subscribers.
     audience: OnceLock<Arc<dyn Audience>>,

@@ -30,13 +30,13 @@ fn most_bytes() -> usize {
 /// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
 pub(in crate::replication) struct ScriptLines {
-    pub lines: Vec<Bytes>,
+    pub(crate) lines: Vec<Bytes>,
     bytes: usize,
 }
 
 impl ScriptLines {
     /// Adds a line, unless there are too many: the script may never end.
-    pub fn push(&mut self, line: Bytes) {
+    pub(crate) fn push(&mut self, line: Bytes) {
         if self.bytes >= most_bytes() {
             return;
         }
@@ -53,7 +53,7 @@ impl ScriptLines {
 
 impl Publisher {
     /// Shows lines to the monitors of all nodes.
-    pub fn show(&self, lines: &[Bytes]) {
+    pub(crate) fn show(&self, lines: &[Bytes]) {
         let Some(audience) = self.audience.get() else {
             return;
         };
@@ -88,7 +88,7 @@ impl Publisher {
 
     /// Delays the response to a peer with monitors until it has received all earlier `MONITOR` lines. The lines use a separate
     /// connection, so a client's next command could otherwise appear before the commands of its script.
-    pub fn after_lines(
+    pub(crate) fn after_lines(
         self: &Arc<Self>,
         peer: NodeId,
         answer: BoxFuture<'static, Response>,

@@ -20,7 +20,7 @@ use crate::peer::{ClientRequest, Request, Response};
 use crate::resp::Reply;
 
 /// The subscribers of this node.
-pub trait Audience: Send + Sync {
+pub(crate) trait Audience: Send + Sync {
     /// Delivers a message, and returns the number of receivers.
     fn deliver(&self, news: &News) -> usize;
 
@@ -42,12 +42,12 @@ pub trait Audience: Send + Sync {
 
 impl Publisher {
     /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
-    pub fn set_audience(&self, audience: Arc<dyn Audience>) {
+    pub(crate) fn set_audience(&self, audience: Arc<dyn Audience>) {
         let _ = self.audience.set(audience);
     }
 
     /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
-    pub fn publish(&self, news: News) -> usize {
+    pub(crate) fn publish(&self, news: News) -> usize {
         metrics::PUBLISHED.increment();
         let here = self.deliver(&news);
         let view = self.core.view.load();
@@ -60,21 +60,21 @@ impl Publisher {
     }
 
     /// Returns how many subscribers of other nodes a message would reach.
-    pub fn receivers_elsewhere(&self, news: &News) -> usize {
+    pub(crate) fn receivers_elsewhere(&self, news: &News) -> usize {
         let view = self.core.view.load();
         let audience = self.audience.get().filter(|_| !view.is_alone());
         audience.map_or(0, |it| it.subscribers().receivers(&view, news))
     }
 
     /// Delivers a message to local subscribers, and returns their number.
-    pub fn deliver(&self, news: &News) -> usize {
+    pub(crate) fn deliver(&self, news: &News) -> usize {
         self.audience
             .get()
             .map_or(0, |audience| audience.deliver(news))
     }
 
     /// Returns the reply to a `PUBSUB` query for this node alone.
-    pub fn listening_here(&self, asked: &Listening) -> Reply {
+    pub(crate) fn listening_here(&self, asked: &Listening) -> Reply {
         self.audience
             .get()
             .map_or(Reply::Array(Vec::new()), |audience| {
@@ -95,13 +95,13 @@ impl Publisher {
     }
 
     /// Returns how many subscribers of all nodes a message would reach.
-    pub fn receivers(&self, news: &News) -> usize {
+    pub(crate) fn receivers(&self, news: &News) -> usize {
         let here = self.audience.get().map_or(0, |it| it.count(news));
         here.saturating_add(self.receivers_elsewhere(news))
     }
 
     /// Returns the `MONITOR` line for a script's command, if any node has monitors.
-    pub fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+    pub(crate) fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
         self.audience.get()?.line_of_script(db, call)
     }
 }

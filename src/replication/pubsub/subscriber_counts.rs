@@ -25,7 +25,7 @@ type Counts = BTreeMap<Topic, usize>;
 
 /// The counts of this node and of its peers.
 #[derive(Default)]
-pub struct SubscriberCounts {
+pub(crate) struct SubscriberCounts {
     own: Mutex<Own>,
     peers: RwLock<BTreeMap<NodeId, Received>>,
     /// Whether any peer may have monitors. Cached because every command checks it.
@@ -52,7 +52,7 @@ struct Received {
     counts: Counts,
 }
 
-pub fn topic(kind: Subscription, name: &Bytes) -> Topic {
+pub(crate) fn topic(kind: Subscription, name: &Bytes) -> Topic {
     match kind {
         Subscription::Pattern => Topic::Pattern { glob: name.clone() },
         kind => channel(kind == Subscription::Shard, name),
@@ -82,7 +82,7 @@ fn put(counts: &mut Counts, topic: Topic, count: usize) {
 
 impl SubscriberCounts {
     /// Notes that a topic has gained or lost subscribers on this node.
-    pub fn change(&self, topic: Topic, by: isize) {
+    pub(crate) fn change(&self, topic: Topic, by: isize) {
         if weight(&topic) > UPDATE_BYTES {
             return;
         }
@@ -95,7 +95,7 @@ impl SubscriberCounts {
     }
 
     /// Sends all pending count changes to a peer. Returns early if it is unreachable.
-    pub async fn send(&self, env: &dyn Env, peer: NodeId) {
+    pub(crate) async fn send(&self, env: &dyn Env, peer: NodeId) {
         loop {
             let (series, is_last, call) = {
                 // Send under the lock, so that updates are queued in sequence order.
@@ -114,7 +114,7 @@ impl SubscriberCounts {
     }
 
     /// Applies a peer's update; false if an earlier one is missing.
-    pub fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
+    pub(crate) fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
         let mut peers = self.peers.write();
         let known = peers.entry(from).or_default();
         if update.number == 0 {
@@ -137,7 +137,7 @@ impl SubscriberCounts {
     }
 
     /// Drops the state of peers that are down or have left. Call regularly.
-    pub fn prune(&self, view: &ClusterView) {
+    pub(crate) fn prune(&self, view: &ClusterView) {
         self.own.lock().series.retain(|peer, _| view.is_live(*peer));
         let mut peers = self.peers.write();
         peers.retain(|peer, _| view.nodes.contains_key(peer));
@@ -148,7 +148,7 @@ impl SubscriberCounts {
     }
 
     /// Returns how many subscriptions on live peers match a message.
-    pub fn receivers(&self, view: &ClusterView, news: &News) -> usize {
+    pub(crate) fn receivers(&self, view: &ClusterView, news: &News) -> usize {
         let named = channel(news.shard, &news.channel);
         let fits = |topic: &Topic| {
             !news.shard
@@ -166,11 +166,11 @@ impl SubscriberCounts {
     }
 
     #[inline]
-    pub fn is_monitored(&self) -> bool {
+    pub(crate) fn is_monitored(&self) -> bool {
         self.is_monitored.load(Ordering::Relaxed)
     }
 
-    pub fn is_monitored_by(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_monitored_by(&self, peer: NodeId) -> bool {
         let has_monitors = |it: &Received| it.counts.contains_key(&Topic::Commands);
         self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
     }

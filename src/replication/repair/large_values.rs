@@ -18,7 +18,7 @@ use crate::storage::DamagedPart;
 
 /// Which large values are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueScope {
+pub(crate) enum ValueScope {
     All,
     /// Only the values known to be damaged.
     Damaged,
@@ -26,14 +26,14 @@ pub enum ValueScope {
 
 /// Verifies large values, and replaces damaged ones with copies from peers.
 #[derive(Clone, Copy)]
-pub struct ValueScrubber<'a> {
+pub(crate) struct ValueScrubber<'a> {
     core: &'a CoordinatorCore,
     syncs: &'a Syncs,
     transfers: &'a Transfers,
 }
 
 impl Coordinator {
-    pub fn value_scrubber(&self) -> ValueScrubber<'_> {
+    pub(crate) fn value_scrubber(&self) -> ValueScrubber<'_> {
         ValueScrubber {
             core: &self.core,
             syncs: &self.syncs,
@@ -45,7 +45,10 @@ impl Coordinator {
 impl ValueScrubber<'_> {
     /// Verifies large values as background work, and replaces damaged ones. Returns the parts that no peer could supply, which
     /// stay registered as damaged.
-    pub async fn check_values(self, scope: ValueScope) -> Result<BTreeSet<DamagedPart>, Fault> {
+    pub(crate) async fn check_values(
+        self,
+        scope: ValueScope,
+    ) -> Result<BTreeSet<DamagedPart>, Fault> {
         let damage = self.core.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
@@ -76,7 +79,7 @@ impl ValueScrubber<'_> {
     }
 
     /// Counts bytes that were read to check them, and waits for the throttle.
-    pub async fn note_scrubbed(self, bytes: usize) {
+    pub(crate) async fn note_scrubbed(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
             self.core.throttle.take(Work::Repair, bytes as u64).await;

@@ -55,7 +55,7 @@ pub enum CatchUpError {
 /// The result of pulling partitions from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    pub brought: Brought,
+    pub(crate) brought: Brought,
     /// Whether the peer counts in quorums, that is, has lost no acknowledged write.
     pub votes: bool,
     /// The partitions that were pulled completely.
@@ -66,11 +66,11 @@ pub struct Pulled {
 
 /// The amount of data that a sync transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Brought {
+pub(crate) struct Brought {
     /// The number of local rows changed.
-    pub rows: u64,
+    pub(crate) rows: u64,
     /// The bytes of rows received.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl AddAssign for Brought {
@@ -144,12 +144,12 @@ impl Syncs {
     /// Prepares commands over whole regions. Where this node has no confirmed authority,
     /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
     /// sloppy quorum any reachable replica will do.
-    pub async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+    pub(crate) async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         self.catch_up_with_owners(regions).await.map(drop)
     }
 
     /// Prepares a scan: like [`Syncs::catch_up`], but where too few owners answer, R replicas must, as for any sloppy read.
-    pub async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+    pub(crate) async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         for some in self
             .catch_up_with_owners(regions)
             .await?
@@ -226,7 +226,7 @@ impl Syncs {
     ///
     /// Returns the term for which each region is caught up, if any. By then the node may hold a later term, for which it has
     /// pulled nothing.
-    pub async fn claim_and_catch_up(
+    pub(crate) async fn claim_and_catch_up(
         &self,
         regions: &[Region],
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
@@ -441,7 +441,7 @@ impl Syncs {
     }
 
     /// Pulls one region.
-    pub async fn sync_region(
+    pub(crate) async fn sync_region(
         &self,
         peer: NodeId,
         region: Region,
@@ -549,7 +549,7 @@ impl Syncs {
     }
 
     /// Merges a peer's state of one row into the local row.
-    pub async fn compare_row(
+    pub(crate) async fn compare_row(
         &self,
         peer: NodeId,
         region: Region,
@@ -575,7 +575,7 @@ impl Syncs {
 
     /// Fetches a peer's versions of a row that are not in `dots`, and which of `dots` it has superseded. Large values come as
     /// references, to be fetched separately.
-    pub async fn ask_row(
+    pub(crate) async fn ask_row(
         &self,
         peer: NodeId,
         region: Region,
@@ -719,7 +719,7 @@ impl Syncs {
     }
 
     /// Roots and clock hashes of this node's regions of some partitions.
-    pub fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
+    pub(crate) fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
         let all = partitions.iter().flat_map(|partition| {
             self.core
                 .replica

@@ -29,7 +29,7 @@ use crate::base::latency::{BucketCounts, DecayingWindow, Latencies};
 use crate::replica::ROW_COST;
 
 /// How often the background rate is recomputed.
-pub const INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(200);
 
 /// The cost, in bytes, of a row that is only read and hashed for comparison.
 const READ_COST: usize = 16;
@@ -138,7 +138,7 @@ impl Default for Rules {
 
 /// The reason for the current background rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ThrottleReason {
+pub(crate) enum ThrottleReason {
     /// No background work is waiting.
     Idle,
     /// Client latency allows a higher rate.
@@ -154,7 +154,7 @@ pub enum ThrottleReason {
 }
 
 impl ThrottleReason {
-    pub const ALL: [ThrottleReason; 6] = [
+    pub(crate) const ALL: [ThrottleReason; 6] = [
         ThrottleReason::Idle,
         ThrottleReason::Growing,
         ThrottleReason::Latency,
@@ -163,7 +163,7 @@ impl ThrottleReason {
         ThrottleReason::Unlimited,
     ];
 
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             ThrottleReason::Idle => "idle",
             ThrottleReason::Growing => "growing",
@@ -178,19 +178,19 @@ impl ThrottleReason {
 /// The current rate limit for background work, and the measurements behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slice {
-    pub bytes_per_s: u64,
-    pub reason: ThrottleReason,
+    pub(crate) bytes_per_s: u64,
+    pub(crate) reason: ThrottleReason,
     /// The recent p99 latency of client commands; `None` with too few samples.
-    pub foreground: Option<Duration>,
+    pub(crate) foreground: Option<Duration>,
     /// The p99 latency without background work (the baseline); `None` if not yet measured.
     pub calm: Option<Duration>,
     /// The p99 latency limit; `None` if not yet known.
-    pub limit: Option<Duration>,
+    pub(crate) limit: Option<Duration>,
 }
 
 /// Computes the background rate from each interval's measurements. Reads no clock.
 #[derive(Debug)]
-pub struct Controller {
+pub(crate) struct Controller {
     rules: Rules,
     slice: f64,
     reason: ThrottleReason,
@@ -268,7 +268,7 @@ impl Calm {
 }
 
 impl Controller {
-    pub fn new(rules: Rules) -> Controller {
+    pub(crate) fn new(rules: Rules) -> Controller {
         Controller {
             rules,
             slice: START as f64,
@@ -283,13 +283,13 @@ impl Controller {
         }
     }
 
-    pub fn set_rules(&mut self, rules: Rules) {
+    pub(crate) fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
 
     /// Ends an interval, given its client latencies (`seen`), the bytes that background work `used`, and whether any were
     /// `wanted`.
-    pub fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
+    pub(crate) fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
         let fresh = self.sample(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
         self.quiet = if calm {
@@ -432,7 +432,7 @@ impl Controller {
     }
 
     /// Returns the current rate limit.
-    pub fn slice(&self) -> Slice {
+    pub(crate) fn slice(&self) -> Slice {
         let bytes_per_s = match self.reason {
             ThrottleReason::Unlimited => u64::MAX,
             ThrottleReason::Listening => 0,
@@ -517,12 +517,18 @@ impl Throttle {
     }
 
     /// Waits until background work may move `rows` rows of `bytes` bytes in total.
-    pub async fn take_rows(&self, work: Work, rows: usize, bytes: usize) {
+    pub(crate) async fn take_rows(&self, work: Work, rows: usize, bytes: usize) {
         self.take(work, cost(rows, bytes)).await;
     }
 
     /// Like [`Throttle::take_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
-    pub async fn take_rows_within(&self, work: Work, rows: usize, bytes: usize, most: Duration) {
+    pub(crate) async fn take_rows_within(
+        &self,
+        work: Work,
+        rows: usize,
+        bytes: usize,
+        most: Duration,
+    ) {
         if timeout(most, self.take_rows(work, rows, bytes))
             .await
             .is_err()
@@ -536,7 +542,7 @@ impl Throttle {
 
     /// Returns the permit to hold while a page is read, compared or merged. Repairs take it one at a time, because a byte rate
     /// cannot limit the CPU of pages that are already running.
-    pub async fn permit(&self, work: Work) -> Permit<'_> {
+    pub(crate) async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
             Work::Repair => Some(self.permit.lock().await),
             Work::CatchUp => None,
@@ -590,12 +596,12 @@ impl Throttle {
     }
 
     /// Returns the total time that background work has waited.
-    pub fn throttled(&self) -> Duration {
+    pub(crate) fn throttled(&self) -> Duration {
         Duration::from_micros(self.throttled_micros.load(Ordering::Relaxed))
     }
 }
 
-pub struct Permit<'a> {
+pub(crate) struct Permit<'a> {
     _turn: Option<MutexGuard<'a, ()>>,
     began: Instant,
     state: &'a Mutex<State>,
@@ -603,7 +609,7 @@ pub struct Permit<'a> {
 
 impl Permit<'_> {
     /// Releases the permit, and records the work done for the throughput estimate.
-    pub fn moved(self, rows: usize, bytes: usize) {
+    pub(crate) fn moved(self, rows: usize, bytes: usize) {
         self.state
             .lock()
             .controller
@@ -647,7 +653,7 @@ fn due(balance: f64, bytes_per_s: u64) -> Duration {
 }
 
 /// Returns the cost, in bytes, of reading `rows` rows.
-pub fn to_read(rows: usize) -> usize {
+pub(crate) fn to_read(rows: usize) -> usize {
     rows.saturating_mul(READ_COST)
 }
 

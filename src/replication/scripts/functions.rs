@@ -26,7 +26,7 @@ use crate::replication::{Coordinator, Finished, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. It cannot collide with scripts, whose keys are 40 hex digits.
-pub const LIBRARIES_KEY: &[u8] = b"functions";
+pub(crate) const LIBRARIES_KEY: &[u8] = b"functions";
 
 /// The RDB opcode that precedes each library in a dump.
 const OPCODE: u8 = 245;
@@ -89,7 +89,7 @@ impl Libraries {
     }
 
     /// Returns how many libraries and functions there are.
-    pub fn size(&self) -> (u64, u64) {
+    pub(crate) fn size(&self) -> (u64, u64) {
         let (known, _) = self.known();
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         (known.len() as u64, functions as u64)
@@ -191,7 +191,7 @@ fn exists(library: &Library) -> Reply {
 
 impl Libraries {
     /// Reloads the libraries and looks up a function.
-    pub async fn find_function(
+    pub(crate) async fn find_function(
         &self,
         coordinator: &Arc<Coordinator>,
         name: &Bytes,
@@ -202,7 +202,7 @@ impl Libraries {
     }
 
     /// Returns the code of all libraries, by name; none if too few nodes answer.
-    pub async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
+    pub(crate) async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
         let known = self.read_libraries(coordinator).await.ok()?;
         Some(
             known
@@ -213,7 +213,7 @@ impl Libraries {
     }
 
     /// Reloads the libraries in the background if the cache is old.
-    pub fn refresh(&self, coordinator: &Arc<Coordinator>) {
+    pub(crate) fn refresh(&self, coordinator: &Arc<Coordinator>) {
         if self.is_due() {
             let shared = coordinator.clone();
             coordinator.env.spawn(Box::pin(async move {

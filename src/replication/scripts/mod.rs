@@ -1,8 +1,8 @@
 //! Scripts, functions and transactions at their coordinator.
 
-pub mod functions;
+pub(crate) mod functions;
 pub mod read_keys;
-pub mod running;
+pub(crate) mod running;
 pub mod script;
 pub mod transaction;
 pub(super) mod watched;

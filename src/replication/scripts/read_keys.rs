@@ -20,7 +20,7 @@ pub(super) struct ReadKeys {
 
 impl ReadKeys {
     /// Records the keys of a read-only command that the script ran.
-    pub fn note(&mut self, call: &Call) {
+    pub(crate) fn note(&mut self, call: &Call) {
         for key in call.keys().filter(|_| call.spec.flags.has(Flags::READONLY)) {
             if self.bytes <= MOST_BYTES && self.keys.insert(key.clone()) {
                 self.bytes += key.len();
@@ -29,7 +29,7 @@ impl ReadKeys {
     }
 
     /// Returns the script's reply together with the keys.
-    pub fn attach_to(self, reply: Reply) -> Reply {
+    pub(crate) fn attach_to(self, reply: Reply) -> Reply {
         let keys = if self.bytes <= MOST_BYTES {
             Reply::array(self.keys.into_iter().map(Reply::Bulk))
         } else {

@@ -35,12 +35,12 @@ const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write com
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
 
 /// A running script.
-pub struct Running {
+pub(crate) struct Running {
     began: Instant,
     /// The script's SHA-1, or the function's name.
-    pub name: Bytes,
+    pub(crate) name: Bytes,
     /// The call's key count, keys and other arguments.
-    pub given: Vec<Bytes>,
+    pub(crate) given: Vec<Bytes>,
     is_function: bool,
     /// The regions that the script has locked; none if its commands run separately.
     regions: Mutex<SmallVec<[Region; 8]>>,
@@ -72,10 +72,10 @@ struct All {
 
 /// The scripts that run on a node.
 #[derive(Clone, Default)]
-pub struct Runnings(Arc<All>);
+pub(crate) struct Runnings(Arc<All>);
 
 /// Keeps a script listed as running until it is dropped.
-pub struct RunGuard(pub Arc<Running>);
+pub(crate) struct RunGuard(pub(crate) Arc<Running>);
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
@@ -93,18 +93,18 @@ impl Drop for RunGuard {
 
 impl Running {
     /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
-    pub fn note_write(&self) {
+    pub(crate) fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
     }
 
     /// Records the regions that the script has locked. `all` must start with those recorded earlier.
-    pub fn note_regions(&self, all: &[Region]) {
+    pub(crate) fn note_regions(&self, all: &[Region]) {
         let mut regions = self.regions.lock();
         let further = all.get(regions.len()..).unwrap_or_default();
         regions.extend_from_slice(further);
     }
 
-    pub fn duration(&self) -> Duration {
+    pub(crate) fn duration(&self) -> Duration {
         self.began.elapsed()
     }
 
@@ -171,22 +171,22 @@ impl Overseer for Running {
 
 impl Runnings {
     /// Sets how long a script may run before other clients get `BUSY`; 0 disables this.
-    pub fn set_threshold(&self, ms: u64) {
+    pub(crate) fn set_threshold(&self, ms: u64) {
         self.0.threshold_ms.store(ms, Ordering::Relaxed);
         self.0.changed.notify_waiters();
     }
 
     /// Sets how long a script may run before it is killed; 0 disables this.
-    pub fn set_timeout(&self, ms: u64) {
+    pub(crate) fn set_timeout(&self, ms: u64) {
         self.0.timeout_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Makes long scripts report to `progress`, which extends timeouts.
-    pub fn report_to(&self, progress: Arc<Progress>) {
+    pub(crate) fn report_to(&self, progress: Arc<Progress>) {
         self.0.progress.get_or_init(|| progress);
     }
 
-    pub fn begin(
+    pub(crate) fn begin(
         &self,
         env: &Arc<dyn Env>,
         name: Bytes,
@@ -217,12 +217,15 @@ impl Runnings {
     }
 
     /// Returns the slow script that holds a region.
-    pub fn holding(&self, region: Region) -> Option<Arc<Running>> {
+    pub(crate) fn holding(&self, region: Region) -> Option<Arc<Running>> {
         self.holding_one_of(|held| held == region)
     }
 
     /// Returns the slow script that holds a region of which `is_wanted` is true.
-    pub fn holding_one_of(&self, is_wanted: impl Fn(Region) -> bool) -> Option<Arc<Running>> {
+    pub(crate) fn holding_one_of(
+        &self,
+        is_wanted: impl Fn(Region) -> bool,
+    ) -> Option<Arc<Running>> {
         if self.0.slow.load(Ordering::Relaxed) == 0 {
             return None;
         }
@@ -238,7 +241,7 @@ impl Runnings {
 
     /// Returns a callback that yields the `BUSY` error for commands that block on the region's lock. They arrived before the
     /// script became slow, and so bypassed [`Runnings::wait_for`].
-    pub fn busy(&self) -> Busy {
+    pub(crate) fn busy(&self) -> Busy {
         let all = Runnings(self.0.clone());
         Box::new(move |region| {
             all.holding(region)
@@ -248,13 +251,13 @@ impl Runnings {
     }
 
     /// Returns the error for commands in regions that a script has held for too long.
-    pub fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
+    pub(crate) fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
         let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
         Some(Fault::Busy(holding.busy()).into())
     }
 
     /// Waits until no slow script holds a region. Fails with `BUSY` once the script exceeds the threshold.
-    pub async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
+    pub(crate) async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
         loop {
             let changed = self.0.changed.notified();
             let left = match self.holding(region) {
@@ -267,7 +270,7 @@ impl Runnings {
     }
 
     /// Waits without a limit until no slow script holds a region.
-    pub async fn until_released(&self, region: Region) {
+    pub(crate) async fn until_released(&self, region: Region) {
         loop {
             let changed = self.0.changed.notified();
             if self.holding(region).is_none() {
@@ -278,7 +281,7 @@ impl Runnings {
     }
 
     /// The function that has run longest.
-    pub fn function(&self) -> Option<Arc<Running>> {
+    pub(crate) fn function(&self) -> Option<Arc<Running>> {
         self.0
             .running
             .lock()
@@ -288,7 +291,7 @@ impl Runnings {
     }
 
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
-    pub fn kill(&self, function: bool) -> Answer {
+    pub(crate) fn kill(&self, function: bool) -> Answer {
         let busy: Vec<Arc<Running>> = self
             .0
             .running

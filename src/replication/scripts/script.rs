@@ -83,9 +83,9 @@ pub struct Scripts {
 #[derive(Clone)]
 pub struct ResolvedScript {
     /// The script, or the function's library.
-    pub program: Arc<Program>,
+    pub(crate) program: Arc<Program>,
     /// The function's name; `None` for a script.
-    pub function: Option<Bytes>,
+    pub(crate) function: Option<Bytes>,
     pub permissions: Permissions,
 }
 
@@ -136,7 +136,7 @@ impl Scripts {
     }
 
     /// Returns the number of cached scripts and their size in bytes.
-    pub fn size(&self) -> (u64, u64) {
+    pub(crate) fn size(&self) -> (u64, u64) {
         let known = self.known.lock();
         (known.len() as u64, known.weight())
     }
@@ -145,7 +145,7 @@ impl Scripts {
         self.known.lock().clear();
     }
 
-    pub fn running(&self) -> &Runnings {
+    pub(crate) fn running(&self) -> &Runnings {
         &self.running
     }
 }
@@ -307,13 +307,13 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
 
 /// Finds, stores, removes and kills scripts on all nodes.
 #[derive(Clone, Copy)]
-pub struct ScriptCatalog<'a> {
+pub(crate) struct ScriptCatalog<'a> {
     coordinator: &'a Arc<Coordinator>,
     scripts: &'a Scripts,
 }
 
 impl Coordinator {
-    pub fn script_catalog(self: &Arc<Self>) -> ScriptCatalog<'_> {
+    pub(crate) fn script_catalog(self: &Arc<Self>) -> ScriptCatalog<'_> {
         ScriptCatalog {
             coordinator: self,
             scripts: &self.scripts,
@@ -326,7 +326,7 @@ impl ScriptCatalog<'_> {
     ///
     /// # Errors
     /// `Some(reply)` if the script's shebang line is invalid; `None` if the script must be fetched from other nodes.
-    pub fn known_script(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
+    pub(crate) fn known_script(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
         match script {
             Script::Sha(sha) => self.scripts.get(sha).map(ResolvedScript::from).ok_or(None),
             Script::Text(text) => {
@@ -345,7 +345,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Finds the script that a client calls, asking other nodes if this one does not know it.
-    pub async fn find_script(self, script: &Script) -> Result<ResolvedScript, Reply> {
+    pub(crate) async fn find_script(self, script: &Script) -> Result<ResolvedScript, Reply> {
         match self.known_script(script) {
             Err(None) => {}
             known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
@@ -488,7 +488,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Handles a peer's request to find, forget or kill scripts.
-    pub fn handle_notice(self, notice: &Notice) -> Finished {
+    pub(crate) fn handle_notice(self, notice: &Notice) -> Finished {
         match notice {
             Notice::Find(sha) => {
                 let text = self.scripts.get(sha).map(|program| program.text.clone());
@@ -538,7 +538,7 @@ pub fn needs_more(_: Task) -> Started {
 }
 
 /// Returns whether a script or transaction was aborted, without effect, because it needs regions outside its draft.
-pub fn wants_more(finished: &Finished) -> bool {
+pub(crate) fn wants_more(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
 }
 

@@ -315,7 +315,7 @@ impl Coordinator {
     }
 
     /// Returns whether all watched keys are unchanged.
-    pub async fn is_unchanged(
+    pub(crate) async fn is_unchanged(
         self: &Arc<Self>,
         quorum: Quorum,
         watched: &[WatchedKey],
@@ -332,7 +332,7 @@ impl Coordinator {
     }
 
     /// Returns the keys' region if they all share one.
-    pub fn one_region<'k>(
+    pub(crate) fn one_region<'k>(
         &self,
         mut keys: impl Iterator<Item = (Db, &'k Bytes)>,
     ) -> Option<Region> {

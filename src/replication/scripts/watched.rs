@@ -42,7 +42,7 @@ impl Default for Watched {
 
 impl Watched {
     /// Returns the correction to a key's digest in its WATCH fingerprint.
-    pub fn digest_offset(&self, head: &Bytes) -> u128 {
+    pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
         self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }
 
@@ -55,7 +55,7 @@ impl Watched {
         }
     }
     /// `.SEEN key`: the WATCH fingerprint of a key that this node coordinates.
-    pub fn see(&self, call: &Call, view: &mut View) -> Answer {
+    pub(crate) fn see(&self, call: &Call, view: &mut View) -> Answer {
         let key = call.arg(1);
         let now = view.now();
         let head = RowKey::head(view.db(), key);
@@ -70,7 +70,7 @@ impl Watched {
 
     /// Returns whether a command may rewrite a watched key without a visible change, so that [`Watched::note_no_op`] must be
     /// called.
-    pub fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
+    pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         draft.now() < self.until_ms.load(Ordering::Relaxed)
             && may_change_nothing(call.spec)
             && call.keys().any(|key| {
@@ -83,7 +83,7 @@ impl Watched {
 
     /// Corrects the digests of watched keys that were rewritten without a visible change since the draft's savepoint. Also
     /// appends the corrections to `noted`, for rollback.
-    pub fn note_no_op(
+    pub(crate) fn note_no_op(
         &self,
         replica: &Replica,
         call: &Call,
@@ -107,7 +107,7 @@ impl Watched {
     }
 
     /// XORs `by` into a watched key's digest correction. A second call undoes the first.
-    pub fn toggle_offset(&self, head: &Bytes, by: u128) {
+    pub(crate) fn toggle_offset(&self, head: &Bytes, by: u128) {
         if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
             *digest_offset ^= by;
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
-pub use super::calls::deltas_of;
+pub(crate) use super::calls::deltas_of;
 use super::calls::{self, Pending};
 use super::{participant, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -24,7 +24,11 @@ use crate::storage::Ticket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first.
-pub fn answer(coordinator: &Arc<Coordinator>, from: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn answer(
+    coordinator: &Arc<Coordinator>,
+    from: NodeId,
+    mut request: StepRequest,
+) -> Pending {
     let intents = request.intents_mut();
     if !intents.iter().all(|intent| is_valid(coordinator, intent)) {
         return now(StepResponse::Declined);
@@ -241,7 +245,7 @@ pub(super) async fn apply(
 
 /// Drops the rows whose patch can never apply because its base version was superseded, for example by an unfenced write. The
 /// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
-pub fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
+pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
     let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
         let base = text.patch()?.base?;

@@ -65,7 +65,7 @@ impl SpanningScripts {
         }
     }
 
-    pub fn busiest(&self) -> Option<(Bytes, u64)> {
+    pub(crate) fn busiest(&self) -> Option<(Bytes, u64)> {
         self.0
             .lock()
             .iter()

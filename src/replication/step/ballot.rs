@@ -38,7 +38,7 @@ pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
 
 impl Ballots {
     /// Returns whether a majority has stored a part; `None` if no open ballot contains it.
-    pub fn is_chosen(&self, part: &Part) -> Option<bool> {
+    pub(crate) fn is_chosen(&self, part: &Part) -> Option<bool> {
         let open = self.0.lock();
         open.values()
             .find(|(parts, _)| parts.binary_search(part).is_ok())
@@ -66,7 +66,7 @@ pub(super) struct Ballot {
     /// The number of commands in the step.
     commands: usize,
     /// The tracking client that sent all the step's commands, if there is one.
-    pub writer: Option<WriterId>,
+    pub(crate) writer: Option<WriterId>,
 }
 
 /// An intent that is being replicated to the owners.
@@ -155,7 +155,7 @@ pub(super) async fn commit(
 
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
-    pub fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
+    pub(crate) fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
         let first = parts.first().copied();
         if let Some(first) = first {
             coordinator
@@ -177,7 +177,10 @@ impl Ballot {
     }
 
     /// Sends the intents to the owners, and returns once a majority has stored each.
-    pub async fn propose(&mut self, intents: Vec<(Intent, Vec<Delta>)>) -> Result<(), Failure> {
+    pub(crate) async fn propose(
+        &mut self,
+        intents: Vec<(Intent, Vec<Delta>)>,
+    ) -> Result<(), Failure> {
         let coordinator = self.coordinator.clone();
         for (intent, deltas) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
@@ -217,7 +220,7 @@ impl Ballot {
     }
 
     /// Asks the coordinators of all parts whether the step has committed. `None` if they do not answer in time.
-    pub async fn await_outcome(&mut self) -> Option<bool> {
+    pub(crate) async fn await_outcome(&mut self) -> Option<bool> {
         let Some(proposal) = self.proposals.first().filter(|_| self.is_undecided) else {
             return Some(false);
         };
@@ -232,7 +235,7 @@ impl Ballot {
     }
 
     /// Applies the intents if their step has `committed`, and sends the outcome to the owners.
-    pub async fn conclude(&mut self, committed: bool) {
+    pub(crate) async fn conclude(&mut self, committed: bool) {
         let mut is_whole = true;
         for proposal in &mut self.proposals {
             proposal.announce(&self.coordinator, committed);
@@ -256,7 +259,7 @@ impl Ballot {
     }
 
     /// Waits until a committed step has as many copies as `quorum` asks for, and returns the nodes that have its first intent.
-    pub async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
+    pub(crate) async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
         let (coordinator, mut copies) = (self.coordinator.clone(), Vec::new());
         for mut proposal in std::mem::take(&mut self.proposals) {
             let region = proposal.intent.id.region;

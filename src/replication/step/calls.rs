@@ -23,7 +23,11 @@ use crate::storage::Ticket;
 pub type Pending = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
-pub fn call(coordinator: &Arc<Coordinator>, node: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn call(
+    coordinator: &Arc<Coordinator>,
+    node: NodeId,
+    mut request: StepRequest,
+) -> Pending {
     let view = coordinator.view.load();
     if node == view.me {
         return acceptor::answer(coordinator, node, request);
@@ -76,7 +80,7 @@ pub async fn ask(
 }
 
 /// Returns `Done` once the ticket's commit is stored, unless this node is excluded from quorums.
-pub fn stored(
+pub(crate) fn stored(
     coordinator: &Coordinator,
     ticket: Ticket,
 ) -> impl Future<Output = StepResponse> + use<> {
@@ -93,7 +97,7 @@ pub fn stored(
 }
 
 /// Adopts the later terms that a response names, and returns whether there are any.
-pub fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
+pub(crate) fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
     let StepResponse::Deposed { terms } = response else {
         return false;
     };
@@ -104,7 +108,11 @@ pub fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
 }
 
 /// Replaces the large pieces of intents with references (loans) that `peer` can fetch.
-pub fn lend(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
+pub(crate) fn lend(
+    coordinator: &Coordinator,
+    peer: NodeId,
+    intents: &mut [Intent],
+) -> Result<(), Fault> {
     let lend = |it: &mut Intent| {
         coordinator
             .transfers
@@ -114,7 +122,7 @@ pub fn lend(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> 
 }
 
 /// Fetches the intent pieces that a peer sent by reference. Returns whether all arrived.
-pub async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> bool {
+pub(crate) async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> bool {
     for intent in intents {
         let known = coordinator.replica.intents().get(&intent.id);
         let known = known.as_ref().map(|it| &it.pieces[..]);
@@ -131,7 +139,10 @@ pub async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Inten
 }
 
 /// Decodes an intent's deltas, on a blocking thread if the intent is large.
-pub async fn deltas_of(coordinator: &Coordinator, intent: &Intent) -> Result<Vec<Delta>, Fault> {
+pub(crate) async fn deltas_of(
+    coordinator: &Coordinator,
+    intent: &Intent,
+) -> Result<Vec<Delta>, Fault> {
     if !intent.is_large() {
         return intent.deltas();
     }

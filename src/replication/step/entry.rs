@@ -39,11 +39,11 @@ use crate::ring::Token;
 /// Bounds stack use, because each reroute is polled from within the previous one.
 const MAX_REROUTES: u32 = 32;
 
-pub const LOCKED: &str = "another command keeps these keys locked";
+pub(crate) const LOCKED: &str = "another command keeps these keys locked";
 pub(super) const NO_TAKEOVER: &str = "no node could take over these keys in time";
 
 /// Returns the keys that a task names, each with its database.
-pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
+pub(crate) fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
     let mut keys = Vec::new();
     for (db, call) in transaction::calls_of(task) {
         let named = call
@@ -64,7 +64,7 @@ pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
 }
 
 /// Returns the region whose coordinator runs a step: that of its first key.
-pub fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
+pub(crate) fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
     match named_keys(task).first() {
         Some((db, key)) => coordinator.region_of(*db, key),
         None => coordinator.region_of(task.db, b""),
@@ -72,7 +72,7 @@ pub fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
 }
 
 /// Returns the lock ids of a task's declared keys.
-pub fn key_ids(task: &Task) -> KeyIds {
+pub(crate) fn key_ids(task: &Task) -> KeyIds {
     match task.spec.keys.single(&task.args) {
         Some(key) => KeyIds::from_slice(&[KeyId(task.db, Token::of(key))]),
         None => named_keys(task)
@@ -83,7 +83,7 @@ pub fn key_ids(task: &Task) -> KeyIds {
 }
 
 /// Returns whether a read or write quorum is too small to intersect every write quorum.
-pub fn is_weak(
+pub(crate) fn is_weak(
     coordinator: &Coordinator,
     view: &ClusterView,
     region: Region,
@@ -341,7 +341,7 @@ pub(super) fn mode_of(task: &Task) -> Mode {
 }
 
 /// Waits for locks; `None` after the deadline.
-pub async fn lock(
+pub(crate) async fn lock(
     coordinator: &Arc<Coordinator>,
     keys: KeyIds,
     mode: Mode,
@@ -372,7 +372,7 @@ pub(super) fn queue(
 }
 
 /// Locks a key if it is free.
-pub fn try_lock(coordinator: &Coordinator, db: Db, key: &[u8]) -> Option<Guard> {
+pub(crate) fn try_lock(coordinator: &Coordinator, db: Db, key: &[u8]) -> Option<Guard> {
     coordinator
         .steps
         .locks
@@ -468,7 +468,7 @@ pub(super) fn reroute(
 /// Returns whether a command must explicitly wait for earlier [pipelined](Task::is_followed) writes, because it would bypass the
 /// lock queue that orders them.
 #[inline]
-pub fn has_to_follow(
+pub(crate) fn has_to_follow(
     coordinator: &Coordinator,
     view: &ClusterView,
     region: Region,
@@ -487,7 +487,7 @@ pub fn has_to_follow(
 }
 
 /// Starts a task after the earlier pipelined writes to its keys. See [`has_to_follow`].
-pub fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
+pub(crate) fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
     task.is_followed = false;
     let (coordinator, began) = (coordinator.clone(), Instant::now());
     Started::Later(Box::pin(async move {
@@ -513,7 +513,7 @@ type TurnEnd = Shared<oneshot::Receiver<()>>;
 #[derive(Default)]
 pub(super) struct Rerouted {
     /// The number of pipelined writes that are queued or running.
-    pub followed: AtomicUsize,
+    pub(crate) followed: AtomicUsize,
     /// For each key, resolves when its last rerouted write has finished.
     last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
 }
@@ -531,12 +531,12 @@ impl Rerouted {
     }
 
     /// Returns whether any `Turn` exists; each holds a reference to the table.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.last) > 1
     }
 
     /// Returns whether a task has to wait for a rerouted write.
-    pub fn holds_up(&self, task: &Task) -> bool {
+    pub(crate) fn holds_up(&self, task: &Task) -> bool {
         self.is_in_use() && Rerouted::concerns(task) && {
             let last = self.last.lock();
             let is_open = |end: &TurnEnd| end.clone().now_or_never().is_none();
@@ -547,7 +547,7 @@ impl Rerouted {
     }
 
     /// Returns a position among the rerouted commands, if the task's order must be preserved.
-    pub fn turn_of(&self, task: &Task) -> Option<Turn> {
+    pub(crate) fn turn_of(&self, task: &Task) -> Option<Turn> {
         (task.is_followed || self.holds_up(task)).then(|| {
             let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());
             let (keys, ended) = (key_ids(task), ended.shared());

@@ -19,7 +19,7 @@ use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
 /// Clears those `regions` whose writes are steps, and removes them from the list. Returns the dots of the range tombstones.
-pub async fn clear(
+pub(crate) async fn clear(
     coordinator: &Arc<Coordinator>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {

@@ -18,18 +18,18 @@ use crate::replication::{Coordinator, Started, Task};
 
 /// Returns whether steps may still be open although the current view disables steps.
 #[inline]
-pub fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
+pub(crate) fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
     !view.has_steps() && coordinator.steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
 /// Returns whether a task must wait for a step that began before steps were disabled.
 #[inline]
-pub fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
+pub(crate) fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
     may_exist(coordinator, view) && task.db != Db::OWN && concern_task(coordinator, view, task)
 }
 
 /// Returns whether a step that began before steps were disabled may change the region.
-pub fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+pub(crate) fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     may_exist(coordinator, view)
         && (concern(coordinator, view, |it| it == region)
             || coordinator.steps.locks.has_doubts_in(region))

@@ -24,7 +24,7 @@ pub type KeyIds = SmallVec<[KeyId; 2]>;
 
 /// The lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     /// Excludes writers of the keys.
     Shared,
     /// Excludes readers and writers of the keys.
@@ -38,7 +38,7 @@ pub(super) struct Locks {
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
     /// Notified when a waiter may be able to get its locks.
-    pub changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 struct Table {
@@ -80,11 +80,11 @@ pub(super) enum Waiter {
 /// The waiters that one pass has removed from the lock queue.
 #[derive(Default)]
 pub(super) struct Pass {
-    pub rounds: Vec<Round>,
-    pub turns: Vec<(Guard, oneshot::Sender<Guard>)>,
-    pub expelled: Vec<Job>,
+    pub(crate) rounds: Vec<Round>,
+    pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
+    pub(crate) expelled: Vec<Job>,
     /// Whether waiters remain. If not, the dispatcher exits, and the next waiter starts a new one.
-    pub goes_on: bool,
+    pub(crate) goes_on: bool,
 }
 
 /// Locks that are held until this is dropped.
@@ -96,7 +96,7 @@ pub struct Guard {
 }
 
 impl Locks {
-    pub fn new(partitions: Partitions) -> Arc<Locks> {
+    pub(crate) fn new(partitions: Partitions) -> Arc<Locks> {
         let table = Table {
             partitions,
             entries: HashMap::default(),
@@ -117,7 +117,7 @@ impl Locks {
 
     /// Returns whether a read of these keys has to queue.
     #[inline]
-    pub fn is_busy(&self, keys: impl FnOnce() -> KeyIds) -> bool {
+    pub(crate) fn is_busy(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
             let keys = keys();
             !self.table.lock().is_free(&keys, Mode::Shared)
@@ -125,17 +125,17 @@ impl Locks {
     }
 
     /// Returns whether any key is locked, requested, or held by an undecided intent.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.is_in_use.load(Ordering::SeqCst)
     }
 
     /// Returns whether any key is held.
-    pub fn has_holders(&self) -> bool {
+    pub(crate) fn has_holders(&self) -> bool {
         self.table.lock().guards > 0
     }
 
     /// Locks keys if they have no conflicting holder and no waiter.
-    pub fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
+    pub(crate) fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
         self.with(|table| {
             table.is_free(keys, mode).then(|| {
                 let mut guard = table.guard(self, mode);
@@ -146,7 +146,7 @@ impl Locks {
     }
 
     /// Queues a waiter, last or `first`. Returns whether the caller has to start a dispatcher.
-    pub fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
+    pub(crate) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
         let has_dispatcher = self.with(|table| {
             let (keys, mode) = waiter.wants();
             keys.iter()
@@ -167,7 +167,7 @@ impl Locks {
 
     /// Grants locks to all eligible waiters, and removes the jobs for which `gives_up` is true. Urgent jobs overtake steps across
     /// coordinators, which hold locks longer and can wait longer.
-    pub fn pass(
+    pub(crate) fn pass(
         self: &Arc<Self>,
         is_urgent: impl Fn(&Job) -> bool,
         gives_up: impl Fn(&Job) -> bool,
@@ -220,16 +220,16 @@ impl Locks {
     }
 
     /// Returns the number of queued lock requests granted so far. Waiters use it to detect progress.
-    pub fn turns(&self) -> u64 {
+    pub(crate) fn turns(&self) -> u64 {
         self.table.lock().turns
     }
 
     /// Locks the keys of an intent whose outcome is unknown, until [`Locks::end_doubt`].
-    pub fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
+    pub(crate) fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
         self.with(|table| table.doubts.entry(region).or_default().insert(id, keys));
     }
 
-    pub fn end_doubt(&self, id: &Part) {
+    pub(crate) fn end_doubt(&self, id: &Part) {
         let had_doubts = self.with(|table| {
             let had_doubts = !table.doubts.is_empty();
             table.doubts.retain(|_, doubts| {
@@ -243,7 +243,7 @@ impl Locks {
         }
     }
 
-    pub fn has_doubt(&self, id: &Part) -> bool {
+    pub(crate) fn has_doubt(&self, id: &Part) -> bool {
         self.table
             .lock()
             .doubts
@@ -251,12 +251,12 @@ impl Locks {
             .any(|doubts| doubts.contains_key(id))
     }
 
-    pub fn has_doubts_in(&self, region: Region) -> bool {
+    pub(crate) fn has_doubts_in(&self, region: Region) -> bool {
         self.table.lock().doubts.contains_key(&region)
     }
 
     /// Returns the regions with keys that are locked until the outcome of an intent is known.
-    pub fn doubted_regions(&self) -> Vec<Region> {
+    pub(crate) fn doubted_regions(&self) -> Vec<Region> {
         self.table.lock().doubts.keys().copied().collect()
     }
 

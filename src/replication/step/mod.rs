@@ -27,7 +27,7 @@
 //! Single commands of one region with a weak quorum or through stand-ins, and clusters with a node of 0.2.0, take the
 //! unfenced [write path](super::write) instead.
 
-pub mod acceptor;
+pub(crate) mod acceptor;
 mod across;
 mod ballot;
 mod calls;
@@ -40,10 +40,10 @@ mod remote_rows;
 pub(super) mod resend;
 mod round;
 mod runner;
-pub mod sloppy;
+pub(crate) mod sloppy;
 pub(super) mod swap;
-pub mod takeover;
-pub mod verdict;
+pub(crate) mod takeover;
+pub(crate) mod verdict;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -57,7 +57,7 @@ use crate::model::Fault;
 use crate::model::intent::Intent;
 use crate::peer::StepOptions;
 
-pub struct StepTables {
+pub(crate) struct StepTables {
     locks: Arc<locks::Locks>,
     fences: takeover::Fences,
     ballots: ballot::Ballots,
@@ -95,7 +95,7 @@ impl StepTables {
     }
 
     /// Gives up the regions that this node no longer coordinates.
-    pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
+    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.follow(old, new);
         if !old.is_sole_everywhere() && !new.has_steps() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
@@ -103,28 +103,32 @@ impl StepTables {
     }
 
     /// Returns whether keys are locked here until the outcome of this intent is known.
-    pub fn awaits(&self, intent: &Intent) -> bool {
+    pub(crate) fn awaits(&self, intent: &Intent) -> bool {
         self.locks.has_doubt(&intent.id)
     }
 
     /// Returns whether this node is still proposing an intent, and so will conclude it itself.
-    pub fn is_proposing(&self, intent: &Intent) -> bool {
+    pub(crate) fn is_proposing(&self, intent: &Intent) -> bool {
         self.ballots.is_chosen(&intent.id).is_some()
     }
 
     /// Returns the script or function that this node has run across coordinators most often, with a lower bound on its count.
-    pub fn busiest_spanning_script(&self) -> Option<(bytes::Bytes, u64)> {
+    pub(crate) fn busiest_spanning_script(&self) -> Option<(bytes::Bytes, u64)> {
         self.spanning_scripts.busiest()
     }
 
     /// Resolves when a takeover has found intents.
-    pub async fn until_awaited(&self) {
+    pub(crate) async fn until_awaited(&self) {
         self.fences.found_intents.notified().await;
     }
 }
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
-pub fn forget(coordinator: &Coordinator, intent: &Intent, committed: bool) -> Result<(), Fault> {
+pub(crate) fn forget(
+    coordinator: &Coordinator,
+    intent: &Intent,
+    committed: bool,
+) -> Result<(), Fault> {
     // Save the replies before removing the intent. A concurrent `Recall` request reads the intents first, and must not miss both.
     if committed {
         coordinator.steps.replies.keep(intent);

@@ -55,15 +55,15 @@ pub(super) struct RemoteRows {
     at_ranks: BTreeMap<(Bytes, u64), Option<Bytes>>,
     /// For each paged value: its row, and the fetched chunks with their offsets.
     pages: BTreeMap<u64, (Bytes, Vec<(usize, Bytes)>)>,
-    pub digest_offsets: BTreeMap<Bytes, u128>,
-    pub regions: BTreeMap<Region, (Term, DotSource)>,
+    pub(crate) digest_offsets: BTreeMap<Bytes, u128>,
+    pub(crate) regions: BTreeMap<Region, (Term, DotSource)>,
     /// The regions in which the step deletes the expired keys that it encounters.
-    pub reapable: BTreeSet<Region>,
+    pub(crate) reapable: BTreeSet<Region>,
     /// The key lists of databases that are locked entirely.
-    pub listed: BTreeMap<Db, Vec<Bytes>>,
-    pub bytes: usize,
+    pub(crate) listed: BTreeMap<Db, Vec<Bytes>>,
+    pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
-    pub missing: BTreeSet<Query>,
+    pub(crate) missing: BTreeSet<Query>,
     guesses: usize,
     evaluations: usize,
     /// The total cost of all evaluations, in rows.
@@ -72,7 +72,7 @@ pub(super) struct RemoteRows {
 }
 
 impl RemoteRows {
-    pub fn new(replica: Arc<Replica>) -> RemoteRows {
+    pub(crate) fn new(replica: Arc<Replica>) -> RemoteRows {
         RemoteRows {
             replica,
             rows: BTreeMap::new(),
@@ -96,14 +96,14 @@ impl RemoteRows {
     }
 
     /// Begins an evaluation. With the same `seed`, commands pick the same random elements as in the previous one.
-    pub fn rewind(&mut self, seed: u64, arguments: usize) {
+    pub(crate) fn rewind(&mut self, seed: u64, arguments: usize) {
         self.rng = Rng::new(seed);
         self.evaluations += 1;
         self.cost += ROUND_TRIP + arguments;
         self.guesses = GUESSES + 4 * (arguments + self.rows.len() + self.known.len());
     }
 
-    pub fn add(&mut self, found: Found) {
+    pub(crate) fn add(&mut self, found: Found) {
         self.bytes += found.weight();
         match found {
             Found::Rows {

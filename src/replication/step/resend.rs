@@ -58,7 +58,7 @@ struct Kept {
 }
 
 impl RecentReplies {
-    pub fn new(kept_for: Duration) -> RecentReplies {
+    pub(crate) fn new(kept_for: Duration) -> RecentReplies {
         let state = Kept {
             steps: VecDeque::new(),
             bytes: 0,
@@ -70,7 +70,7 @@ impl RecentReplies {
         }
     }
 
-    pub fn keep(&self, intent: &Intent) {
+    pub(crate) fn keep(&self, intent: &Intent) {
         if intent.replies.is_empty() {
             return;
         }
@@ -131,7 +131,11 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
 }
 
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
-pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut Task) -> Finished {
+pub(crate) async fn forward(
+    coordinator: &Arc<Coordinator>,
+    region: Region,
+    task: &mut Task,
+) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // Keep the coordinator's term here too, in case the local store fails to record it.
     let mut learned = Term::NONE;

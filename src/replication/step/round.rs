@@ -61,7 +61,7 @@ pub(super) struct Job {
 
 /// A batch of commands that share their key locks and commit as one step.
 pub(super) struct Round {
-    pub guard: Guard,
+    pub(crate) guard: Guard,
     #[allow(
         clippy::vec_box,
         reason = "jobs are large, and come from the queue in boxes"
@@ -384,7 +384,7 @@ impl Round {
 
     /// Returns whether a job may join the round. Scripts may be slow, so they are batched with plain commands only if they share
     /// keys.
-    pub fn takes(&self, job: &Job, shares_keys: bool) -> bool {
+    pub(crate) fn takes(&self, job: &Job, shares_keys: bool) -> bool {
         job.class.is_some()
             && self
                 .jobs

@@ -38,7 +38,7 @@ const LATE_TRIES: u32 = 8;
 pub(super) struct Running(Mutex<BTreeSet<u64>>);
 
 impl Running {
-    pub fn has(&self, step: u64) -> bool {
+    pub(crate) fn has(&self, step: u64) -> bool {
         self.0.lock().contains(&step)
     }
 }
@@ -47,19 +47,19 @@ impl Running {
 pub(super) struct Runner<'a> {
     coordinator: &'a Arc<Coordinator>,
     quorum: Quorum,
-    pub number: u64,
+    pub(crate) number: u64,
     /// The rows received from the participants.
-    pub rows: RemoteRows,
+    pub(crate) rows: RemoteRows,
     /// The participant for each region.
-    pub coordinators: BTreeMap<Region, NodeId>,
+    pub(crate) coordinators: BTreeMap<Region, NodeId>,
     participants: BTreeSet<NodeId>,
 }
 
 /// When a step stops waiting for its locks.
 pub(super) struct LockDeadline {
-    pub at: Instant,
+    pub(crate) at: Instant,
     /// Whether a forwarding node imposes the deadline. Otherwise it is extended while the lock queue advances.
-    pub is_fixed: bool,
+    pub(crate) is_fixed: bool,
     /// The original deadline, before any extension.
     first: Instant,
     /// How many tries have failed after `first`.
@@ -67,7 +67,7 @@ pub(super) struct LockDeadline {
 }
 
 impl LockDeadline {
-    pub fn new(at: Instant, is_fixed: bool) -> LockDeadline {
+    pub(crate) fn new(at: Instant, is_fixed: bool) -> LockDeadline {
         LockDeadline {
             at,
             is_fixed,
@@ -77,7 +77,7 @@ impl LockDeadline {
     }
 
     /// Counts a failed try, and returns whether another one may follow.
-    pub fn allows_retry(&mut self, core: &CoordinatorCore) -> bool {
+    pub(crate) fn allows_retry(&mut self, core: &CoordinatorCore) -> bool {
         let now = Instant::now();
         self.late_tries += u32::from(now >= self.first);
         now < self.at || self.late_tries <= LATE_TRIES && !is_overdue(core, self.at)
@@ -103,7 +103,7 @@ impl<E: Into<CommandError>> From<E> for Ended {
 }
 
 impl Ended {
-    pub fn with(finished: Finished) -> Ended {
+    pub(crate) fn with(finished: Finished) -> Ended {
         Ended::With(Box::new(finished))
     }
 }
@@ -111,7 +111,7 @@ impl Ended {
 /// The deltas of a step as intents.
 pub(super) struct Packed {
     /// The last dot in each region.
-    pub dots: Vec<(Region, Dot)>,
+    pub(crate) dots: Vec<(Region, Dot)>,
     /// The parts that need a majority of owners. They alone decide whether the step commits.
     fenced: Vec<Part>,
     prepares: Actions,
@@ -119,7 +119,7 @@ pub(super) struct Packed {
 }
 
 impl<'a> Runner<'a> {
-    pub fn new(coordinator: &'a Arc<Coordinator>, quorum: Quorum) -> Runner<'a> {
+    pub(crate) fn new(coordinator: &'a Arc<Coordinator>, quorum: Quorum) -> Runner<'a> {
         let number = coordinator.steps.next_number();
         coordinator.steps.running.0.lock().insert(number);
         Runner {
@@ -133,7 +133,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Makes a node a participant. Returns whether it is a new one.
-    pub fn enlist(&mut self, node: NodeId) -> bool {
+    pub(crate) fn enlist(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.insert(node);
         if is_new {
             trace::note(Step::Participant(node));
@@ -142,7 +142,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Sends actions to participants concurrently, and records the rows that they return.
-    pub async fn act(&mut self, actions: Actions) -> Result<(), Ended> {
+    pub(crate) async fn act(&mut self, actions: Actions) -> Result<(), Ended> {
         let reserves = matches!(actions.first(), Some((_, Action::Reserve { .. })));
         let requests: Vec<_> = actions
             .into_iter()
@@ -155,7 +155,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Sends actions that wait for locks, one after the other.
-    pub async fn await_locks(
+    pub(crate) async fn await_locks(
         &mut self,
         actions: Actions,
         deadline: &mut LockDeadline,
@@ -184,14 +184,14 @@ impl<'a> Runner<'a> {
     }
 
     /// Ends a read-only step. Fails unless every participant confirms that its locks were held throughout.
-    pub async fn confirm(&mut self) -> Result<(), Ended> {
+    pub(crate) async fn confirm(&mut self) -> Result<(), Ended> {
         let participants = std::mem::take(&mut self.participants).into_iter();
         self.act(participants.map(|node| (node, Action::Confirm)).collect())
             .await
     }
 
     /// Reserves `counts` dots per region. Returns whether they are the dots that the draft assumed.
-    pub async fn reserve(
+    pub(crate) async fn reserve(
         &mut self,
         counts: &BTreeMap<Region, u64>,
         grows: impl Fn(&Region) -> bool,
@@ -215,7 +215,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Packs deltas, sorted by region, into intents. `replies` goes into the intents for the coordinator of the given region.
-    pub fn pack(
+    pub(crate) fn pack(
         &self,
         deltas: Vec<(Part, Delta)>,
         replies: Option<(Region, Bytes)>,
@@ -252,7 +252,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Sends the intents to the participants. The step has committed once this succeeds.
-    pub async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
+    pub(crate) async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
         let coordinator = self.coordinator;
         if let Some(sloppy) = &packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
@@ -285,7 +285,7 @@ impl<'a> Runner<'a> {
 
     /// Makes the participants apply a committed step. See [`Action::Commit`] for the arguments. Fails if the requested write
     /// quorum may not have been reached.
-    pub async fn commit(
+    pub(crate) async fn commit(
         &mut self,
         packed: &Packed,
         fed: &[Bytes],

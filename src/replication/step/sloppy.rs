@@ -35,7 +35,7 @@ pub(super) struct SloppyParts {
 
 impl SloppyParts {
     /// `None` if there are no deltas.
-    pub fn of(
+    pub(crate) fn of(
         coordinator: &Coordinator,
         deltas: Vec<(Part, Delta)>,
         fenced: &[Part],
@@ -70,7 +70,7 @@ impl SloppyParts {
 
     /// Stores the intent on W nodes. No part may be delivered before this succeeds, or one disk failure could lose the remaining
     /// parts.
-    pub async fn store(
+    pub(crate) async fn store(
         &self,
         coordinator: &Arc<Coordinator>,
         quorum: Quorum,
@@ -104,7 +104,7 @@ impl SloppyParts {
     }
 
     /// Delivers each part to the `receiver` for its region. Returns whether all have reached `quorum`.
-    pub async fn deliver(
+    pub(crate) async fn deliver(
         &self,
         coordinator: &Arc<Coordinator>,
         receiver: impl Fn(Region) -> Option<NodeId>,
@@ -142,7 +142,7 @@ impl SloppyParts {
 }
 
 /// Delivers a committed intent that its runner has left behind. Returns whether it may be removed.
-pub async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
+pub(crate) async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
     let parts = SloppyParts::new(coordinator, intent.clone());
     let receiver = |region: Region| coordinator.view.load().coordinator(region.partition);
     parts.store(coordinator, Quorum::PLAIN).await.is_ok()

@@ -46,7 +46,7 @@ pub(super) struct Fences {
     /// The databases and groups that are being taken over.
     in_progress: Mutex<BTreeSet<(Db, Partition)>>,
     ended: Notify,
-    pub found_intents: Notify,
+    pub(crate) found_intents: Notify,
 }
 
 /// Why a region is not fenced here.
@@ -61,7 +61,7 @@ pub(super) enum Unfenced {
 }
 
 impl Fences {
-    pub fn new(core: &Arc<CoordinatorCore>) -> Fences {
+    pub(crate) fn new(core: &Arc<CoordinatorCore>) -> Fences {
         let count = usize::from(core.databases) * usize::from(core.replica.partitions().count());
         Fences {
             core: core.clone(),
@@ -75,7 +75,7 @@ impl Fences {
 
     /// Returns the term of this node's fence, unless a later term is known or this node may have lost data.
     #[inline]
-    pub fn term(&self, region: Region) -> Option<Term> {
+    pub(crate) fn term(&self, region: Region) -> Option<Term> {
         let term = Term {
             number: self.place(region)?.load(Ordering::SeqCst),
             node: self.me,
@@ -89,13 +89,13 @@ impl Fences {
     }
 
     /// Gives up the fence of this term.
-    pub fn resign(&self, region: Region, term: Term) {
+    pub(crate) fn resign(&self, region: Region, term: Term) {
         if let Some(place) = self.place(region).filter(|_| term.node == self.me) {
             let _ = place.compare_exchange(term.number, 0, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
 
-    pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
+    pub(crate) fn follow(&self, old: &ClusterView, new: &ClusterView) {
         let may_serve = new.has_steps() && new.counts(self.me);
         for partition in new.ring.partitions().iter() {
             let has_moved = old.coordinator(partition) == Some(self.me)
@@ -181,7 +181,7 @@ pub(super) async fn await_own_fence(
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
 /// timeout.
-pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
+pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
     let deadline = Instant::now() + STEP.of(coordinator.timeout);
     while regions
         .iter()
@@ -216,7 +216,7 @@ pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -
 }
 
 /// Returns the term of this node's fence. Without one it begins a takeover, if it coordinates the region.
-pub fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
+pub(crate) fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
     let (term, view) = (
         coordinator.steps.fences.term(region),
         coordinator.view.load(),
@@ -231,7 +231,7 @@ pub fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<T
 }
 
 /// Confirms, by leases or by asking owners, that no later coordinator had committed anything in these regions before this call.
-pub async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> bool {
+pub(crate) async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> bool {
     let view = coordinator.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
@@ -269,7 +269,7 @@ pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, te
 }
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
-pub async fn inherit(
+pub(crate) async fn inherit(
     coordinator: &Arc<Coordinator>,
     peer: NodeId,
     partitions: &[Partition],

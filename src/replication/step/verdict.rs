@@ -84,7 +84,7 @@ pub(super) struct OutOfReach<'a> {
 }
 
 impl OutOfReach<'_> {
-    pub fn find(coordinator: &Coordinator) -> OutOfReach<'_> {
+    pub(crate) fn find(coordinator: &Coordinator) -> OutOfReach<'_> {
         let (core, mut regions) = (
             &*coordinator.core,
             coordinator.steps.locks.doubted_regions(),
@@ -100,7 +100,7 @@ impl OutOfReach<'_> {
 
     /// Returns whether a lock wait in these regions may exceed its deadline. A large operation extends it, unless an undecidable
     /// step holds keys there: the layout change that would restore the majority waits for all commands.
-    pub fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
+    pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.later(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
     }

@@ -15,12 +15,12 @@ pub(super) struct KeyLog {
     bytes: usize,
     /// The position of the oldest change.
     first: u64,
-    pub last_read: Instant,
+    pub(crate) last_read: Instant,
 }
 
 impl KeyLog {
     /// Creates a log with a random first position, so that a position from an earlier log is detected as a gap.
-    pub fn new(random: u64) -> KeyLog {
+    pub(crate) fn new(random: u64) -> KeyLog {
         KeyLog {
             changes: VecDeque::new(),
             bytes: 0,
@@ -29,7 +29,7 @@ impl KeyLog {
         }
     }
 
-    pub fn push(&mut self, changed: ChangedKeys) {
+    pub(crate) fn push(&mut self, changed: ChangedKeys) {
         self.bytes += weight(&changed.keys);
         self.changes.push_back(changed);
         while self.bytes > most_bytes()
@@ -41,13 +41,13 @@ impl KeyLog {
     }
 
     /// Creates a gap in the log, which makes every reader invalidate all keys.
-    pub fn leave_gap(&mut self) {
+    pub(crate) fn leave_gap(&mut self) {
         (self.first, self.bytes) = (self.end() + 1, 0);
         self.changes.clear();
     }
 
     /// Returns the changes from a position on.
-    pub fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
+    pub(crate) fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
         self.last_read = Instant::now();
         let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {
             return KeyLogPage {

@@ -29,7 +29,8 @@ use tokio::time::{Instant, sleep};
 
 use self::deadlines::SiblingDeadlines;
 use self::key_log::KeyLog;
-pub use self::queue::{Invalidation, InvalidationQueue};
+pub use self::queue::Invalidation;
+pub(crate) use self::queue::InvalidationQueue;
 pub use self::readers::{HoldBack, TrackingTable};
 use self::routing::Routing;
 use crate::base::id::{NodeId, Partition, Region};
@@ -52,7 +53,7 @@ pub(super) struct Attribution(());
 
 impl Attribution {
     #[cold]
-    pub fn to(writer: WriterId) -> Attribution {
+    pub(crate) fn to(writer: WriterId) -> Attribution {
         WRITER.set(Some(writer));
         Attribution(())
     }
@@ -131,7 +132,7 @@ impl Tracking {
     }
 
     /// Installs `table` and invalidates all keys, since its clients may have read from an earlier node instance in this process.
-    pub fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
+    pub(crate) fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
         let mut state = self.state.lock();
         state.table = table;
         self.start_what_is_needed(&mut state);
@@ -139,7 +140,7 @@ impl Tracking {
     }
 
     /// Invalidates all keys, for the clients of all nodes.
-    pub fn invalidate_all(&self) {
+    pub(crate) fn invalidate_all(&self) {
         self.report_all(&mut self.state.lock());
     }
 

@@ -37,7 +37,7 @@ impl Tracking {
     }
 
     /// Answers a poll as soon as there is a change, or after a quarter of the timeout.
-    pub async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
+    pub(crate) async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
         let logged = self.logged.notified();
         let mut page = self.page(from);
         if from == Some(page.next) {

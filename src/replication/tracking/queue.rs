@@ -25,14 +25,14 @@ pub enum Invalidation {
 }
 
 #[derive(Default)]
-pub struct InvalidationQueue {
+pub(crate) struct InvalidationQueue {
     waiting: Vec<Invalidation>,
     bytes: usize,
 }
 
 impl InvalidationQueue {
     /// Appends an invalidation. On overflow, replaces the queue with [`Invalidation::All`].
-    pub fn push(&mut self, invalidation: Invalidation) {
+    pub(crate) fn push(&mut self, invalidation: Invalidation) {
         if let Invalidation::Keys(keys) = &invalidation {
             self.bytes += weight(keys);
         }
@@ -43,7 +43,7 @@ impl InvalidationQueue {
         }
     }
 
-    pub fn take(&mut self) -> Vec<Invalidation> {
+    pub(crate) fn take(&mut self) -> Vec<Invalidation> {
         std::mem::take(self).waiting
     }
 }

@@ -157,7 +157,7 @@ impl TrackingTable {
 
     /// Tracks the keys that a client's last command has read. Keys that may have changed since it began are invalidated after its
     /// reply.
-    pub fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub(crate) fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
         for key in keys {
             let (mut table, hash) = (self.0.lock(), xxh3_64(key));
             let Some(reader) = table.clients.get_mut(&client) else {
@@ -173,7 +173,11 @@ impl TrackingTable {
     }
 
     /// Invalidates `keys` for one client, if it has read them.
-    pub fn invalidate_for<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub(crate) fn invalidate_for<'k>(
+        &self,
+        client: u64,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) {
         for key in keys {
             self.0
                 .lock()
@@ -182,7 +186,7 @@ impl TrackingTable {
     }
 
     /// Invalidates all keys for one client.
-    pub fn invalidate_all_for(&self, client: u64) {
+    pub(crate) fn invalidate_all_for(&self, client: u64) {
         if let Some(reader) = self.0.lock().clients.get_mut(&client) {
             reader.send(Invalidation::All, None);
         }

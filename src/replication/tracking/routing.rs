@@ -8,19 +8,19 @@ use crate::cluster::{ClusterView, Health, TRACKING};
 pub(super) struct Routing {
     /// A hash of the live nodes and the coordinators. While all live peers agree on it, only they serve this node's clients, and
     /// one of them reports each partition's changes.
-    pub digest: u64,
+    pub(crate) digest: u64,
     /// The live peers that can be polled.
-    pub peers: Vec<NodeId>,
+    pub(crate) peers: Vec<NodeId>,
     /// Whether all members support client tracking.
-    pub is_supported: bool,
+    pub(crate) is_supported: bool,
     /// Whether all members are live and well.
-    pub is_healthy: bool,
+    pub(crate) is_healthy: bool,
     /// Indexed by partition.
     is_coordinator: Vec<bool>,
 }
 
 impl Routing {
-    pub fn of(view: &ClusterView) -> Routing {
+    pub(crate) fn of(view: &ClusterView) -> Routing {
         let partitions = view.ring.partitions();
         let coordinators: Vec<_> = partitions.iter().map(|at| view.coordinator(at)).collect();
         let live = || view.nodes.keys().copied().filter(|it| view.is_live(*it));
@@ -42,7 +42,7 @@ impl Routing {
     }
 
     /// Returns whether this node coordinates a region, and clients can read it.
-    pub fn coordinates(&self, region: Region) -> bool {
+    pub(crate) fn coordinates(&self, region: Region) -> bool {
         region.db != Db::OWN
             && self.is_coordinator.get(usize::from(region.partition.0)) == Some(&true)
     }

@@ -38,7 +38,7 @@ pub(in crate::replication) struct Evaluator {
 }
 
 impl Evaluator {
-    pub fn new(
+    pub(crate) fn new(
         core: &Arc<CoordinatorCore>,
         scripts: &Arc<Scripts>,
         watched: &Arc<Watched>,
@@ -87,7 +87,7 @@ impl Evaluator {
     }
 
     /// Refuses a command whose deadline has passed: its client has received `UNKNOWN`, and may have read the key since.
-    pub fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+    pub(crate) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
             _ => Ok(()),
@@ -96,7 +96,7 @@ impl Evaluator {
 
     /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
     /// keyspace events.
-    pub fn change(
+    pub(crate) fn change(
         &self,
         call: &Call,
         command: WriteCommand,
@@ -112,7 +112,7 @@ impl Evaluator {
 
     /// Like [`Evaluator::change`], with the digest offsets of watched keys, and without counting expired keys.
     #[inline]
-    pub fn change_watched(
+    pub(crate) fn change_watched(
         &self,
         call: &Call,
         command: WriteCommand,
@@ -140,7 +140,7 @@ impl Evaluator {
     }
 
     /// Discards the events, messages and `WATCH` corrections of an uncommitted draft.
-    pub fn discard(&self, noted: &mut Noted) {
+    pub(crate) fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();
         noted.monitored = ScriptLines::default();
@@ -254,7 +254,7 @@ impl Evaluator {
 
     /// Evaluates a write. A transaction or script fails as a whole if one of its long replies reads damaged data, because no
     /// other owner could rerun it after the commit.
-    pub fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
+    pub(crate) fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
         if !transaction::is(spec) && !script::is(spec) {
             return evaluate();
         }

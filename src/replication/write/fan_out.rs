@@ -74,17 +74,17 @@ enum Polled {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::replication) struct Under {
     /// The coordinator's term, if it holds one.
-    pub term: Option<Term>,
+    pub(crate) term: Option<Term>,
     /// Whether stand-ins check a conditional delta for conflicts. Their rows are often stale, so
     /// they never check in a strict quorum, and only once in a sloppy one.
-    pub stand_ins_check: bool,
+    pub(crate) stand_ins_check: bool,
     /// Whether this is a strict write whose term replicas must record: see [`strict`](super::strict).
-    pub exact: bool,
+    pub(crate) exact: bool,
 }
 
 impl Under {
     /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
-    pub fn plain(term: Option<Term>) -> Under {
+    pub(crate) fn plain(term: Option<Term>) -> Under {
         Under {
             term,
             stand_ins_check: false,
@@ -146,7 +146,7 @@ pub(in crate::replication) struct Replicator {
 }
 
 impl Replicator {
-    pub fn new(
+    pub(crate) fn new(
         core: &Arc<CoordinatorCore>,
         terms: &Arc<HeldTerms>,
         streams: &Arc<ChangeStreams>,
@@ -168,7 +168,7 @@ impl Replicator {
 
     /// Sends the delta to all other replicas; the requests are queued before this returns. If this node is a stand-in, it also
     /// stores a hint.
-    pub fn start_fan_out(
+    pub(crate) fn start_fan_out(
         &self,
         replica_slots: &ReplicaSlots,
         delta: Delta,
@@ -249,7 +249,7 @@ impl Replicator {
     }
 
     /// Sends a delta that has committed to all replica slots, and returns the nodes that have it once they meet `need`.
-    pub async fn copy_to_quorum(
+    pub(crate) async fn copy_to_quorum(
         self: &Arc<Self>,
         delta: Delta,
         need: Need,
@@ -275,7 +275,7 @@ impl Replicator {
 
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
-    pub fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
+    pub(crate) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
         fan_out.release_term();
         // Do not keep a very large delta in memory. Anti-entropy repairs any replica that misses it.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
@@ -339,7 +339,7 @@ impl Replicator {
 
     /// Marks the fan-out as deposed if this node knows a later term. Call it after the commit: a
     /// coordinator that got its grant before then may have read the rows without this write.
-    pub fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
+    pub(crate) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.core.replica.terms().latest(region.partition);
         if known > term {
             fan_out.depose(known);
@@ -347,7 +347,7 @@ impl Replicator {
     }
 
     /// Sends a delta to the other live owners, without a term and without waiting.
-    pub fn replicate(&self, delta: Delta) {
+    pub(crate) fn replicate(&self, delta: Delta) {
         let peers = self.core.view.load().live_holders(delta.region);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
@@ -377,7 +377,7 @@ impl Replicator {
     }
 
     /// Adds the local commit to a fan-out as this node's acknowledgement.
-    pub fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
+    pub(crate) fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
         let replica_slot = self.replica_slot_here(slots);
         let expected = Expected::Committed(ticket, CommitWait::default());
         fan_out.used.push(replica_slot.node);
@@ -387,7 +387,7 @@ impl Replicator {
 
 impl FanOut {
     /// Waits until a quorum has stored the delta, or a replica reports a later term or a conflict.
-    pub async fn await_acks(
+    pub(crate) async fn await_acks(
         &mut self,
         replicator: &Replicator,
         need: Need,
@@ -525,7 +525,7 @@ impl FanOut {
     }
 
     /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
-    pub fn have(&self, side: usize, strict: bool) -> usize {
+    pub(crate) fn have(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
             .filter(|replica_slot| replica_slot.counts(side, strict))
@@ -576,7 +576,7 @@ impl FanOut {
     }
 
     /// Returns the latest term that a replica named.
-    pub fn deposed(&self) -> Option<Term> {
+    pub(crate) fn deposed(&self) -> Option<Term> {
         self.deposed
     }
 

@@ -17,7 +17,7 @@ pub(super) mod change;
 pub(super) mod fan_out;
 mod resolve;
 pub(super) mod strict;
-pub mod term;
+pub(crate) mod term;
 mod unchanged;
 mod write_error;
 
@@ -30,7 +30,7 @@ use self::change::Evaluator;
 use self::fan_out::{FanOut, FanOutResult, Nodes, Replicator, Under};
 use self::strict::Written;
 use self::term::{GrantedTerm, HeldTerms};
-pub use self::write_error::WriteError;
+pub(crate) use self::write_error::WriteError;
 use super::lease::{GivenLeases, HeldLeases};
 use super::load::Entered;
 use super::pubsub::Publisher;
@@ -64,15 +64,15 @@ type Replicated = Commit<Box<FanOut>>;
 
 /// The state of an unfenced write in progress.
 pub(super) struct Writing {
-    pub region: Region,
-    pub task: Task,
-    pub command: WriteCommand,
-    pub need: Need,
-    pub deadline: Instant,
+    pub(crate) region: Region,
+    pub(crate) task: Task,
+    pub(crate) command: WriteCommand,
+    pub(crate) need: Need,
+    pub(crate) deadline: Instant,
     /// Whether the client has already received `UNKNOWN`.
-    pub abandoned: bool,
+    pub(crate) abandoned: bool,
     /// Whether the write was evaluated again after the peers' versions were merged.
-    pub reevaluated: bool,
+    pub(crate) reevaluated: bool,
     /// How many times the write has been restarted.
     repeats: u32,
     /// Counts the write towards this node's load.
@@ -206,7 +206,7 @@ impl UnfencedWriter {
     }
 
     /// Returns whether a write quorum is reachable for at least one partition of database 0.
-    pub fn reaches_a_write_quorum(&self) -> bool {
+    pub(crate) fn reaches_a_write_quorum(&self) -> bool {
         let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
             let region = Region { db, partition };

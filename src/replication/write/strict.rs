@@ -254,7 +254,7 @@ impl UnfencedWriter {
     }
 
     /// Records that this node copied these regions as a new or recovering owner, and so does not know the terms of their writes.
-    pub fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
+    pub(crate) fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
         self.written.forget(&self.core.replica, regions);
     }
 
@@ -271,7 +271,7 @@ impl UnfencedWriter {
 
     /// Removes the values of deposed coordinators from keys that have gained siblings. The next
     /// write would do so, but none may come.
-    pub async fn repair_siblings(&self) {
+    pub(crate) async fn repair_siblings(&self) {
         for (region, row) in self.core.replica.new_siblings().take() {
             if self.core.view.load().coordinator(region.partition) == Some(self.core.view.load().me)
                 && self.may_be_deposed(region, &row)

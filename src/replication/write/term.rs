@@ -54,7 +54,7 @@ const TRIES: u32 = 4;
 pub struct GrantedTerm {
     pub term: Term,
     /// The other owners that granted it.
-    pub granted: Nodes,
+    pub(crate) granted: Nodes,
     /// When grants were last requested. `owners` lists the current and pending owners at that time.
     asked: Instant,
     owners: Nodes,
@@ -129,7 +129,7 @@ impl HeldTerms {
     }
 
     /// Returns whether this node may coordinate a region without asking others first.
-    pub fn is_authoritative_in(&self, region: Region) -> bool {
+    pub(crate) fn is_authoritative_in(&self, region: Region) -> bool {
         self.authoritative_in(&self.core.view.load(), region)
             .is_some()
     }
@@ -159,14 +159,14 @@ impl HeldTerms {
 
     /// Marks this node as authoritative: it has pulled `partition` from the owners since they granted its term. That gives
     /// no authority if a later term has become known, or if too few pending owners have granted it.
-    pub fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
+    pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
         if self.binds_pending_owners(partition, &granted_term.granted) {
             self.take_authority(partition, granted_term.term);
         }
     }
 
     /// Marks a node without peers as authoritative.
-    pub fn set_authoritative_alone(&self, partition: Partition) {
+    pub(crate) fn set_authoritative_alone(&self, partition: Partition) {
         self.take_authority(partition, self.core.replica.terms().latest(partition));
     }
 
@@ -191,13 +191,13 @@ impl HeldTerms {
     }
 
     /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
-    pub fn is_caught_up(&self, partition: Partition) -> bool {
+    pub(crate) fn is_caught_up(&self, partition: Partition) -> bool {
         self.with(partition, |place| place.caught_up)
             .unwrap_or(false)
     }
 
     /// Records whether this node has caught up on `partition`; `false` also revokes its authority.
-    pub fn set_caught_up(&self, partition: Partition, yes: bool) {
+    pub(crate) fn set_caught_up(&self, partition: Partition, yes: bool) {
         self.with(partition, |place| {
             place.caught_up = yes;
             place.authoritative &= yes;
@@ -218,7 +218,7 @@ impl HeldTerms {
 
     /// Returns representative regions of `partition`, each with its smallest W: one for all databases with the default N, and one
     /// for each database with its own N.
-    pub fn kinds(
+    pub(crate) fn kinds(
         &self,
         view: &ClusterView,
         partition: Partition,
@@ -241,7 +241,7 @@ impl HeldTerms {
     }
 
     /// Returns whether `others` includes N − W other owners of every region of `partition` that this node owns.
-    pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
+    pub(crate) fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
         let has_responded =
@@ -301,7 +301,7 @@ impl HeldTerms {
     }
 
     /// Discards the grants of a node that has just come up. It may have forgotten them, or granted a later term.
-    pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
+    pub(crate) fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring
             .partitions()
             .iter()
@@ -334,7 +334,7 @@ impl HeldTerms {
 
     /// Sends this node's terms, where they are the latest, to the partitions' new coordinators. A node that came up during the
     /// claim would otherwise learn them only when it writes.
-    pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
+    pub(crate) fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
             let term = self.core.replica.terms().latest(partition);
@@ -353,7 +353,7 @@ impl HeldTerms {
 
     /// Requests grants from the owners that came up after this node claimed its terms. Such an owner may have coordinated under a
     /// later term while disconnected, and would otherwise report that only after a write.
-    pub async fn resolve_doubts(&self, partitions: &[Partition]) {
+    pub(crate) async fn resolve_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
             let unasked = self

@@ -8,7 +8,7 @@ use crate::replication::quorum::ZoneCount;
 /// The messages are shown to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message says it")]
-pub enum WriteError {
+pub(crate) enum WriteError {
     #[error("too few owners of one of its keys are reachable")]
     NoMajority,
     #[error("too few replicas have confirmed the write")]

@@ -18,7 +18,7 @@ const READ_BYTES: usize = 256 << 10;
 /// Memory accounting for the request being received.
 #[derive(Debug, Default)]
 pub(super) struct Counting {
-    pub budget: Arc<Budget>,
+    pub(crate) budget: Arc<Budget>,
     /// The memory cost of the small arguments. `share` reserves it from the budget in batches.
     cost: usize,
     share: Option<Share>,
@@ -29,18 +29,18 @@ pub(super) struct Counting {
 }
 
 impl Counting {
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         self.skipped.is_some()
     }
 
     /// Returns the number of bytes received of the current large argument.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.large.as_ref().map_or(0, |(bytes, _)| bytes.len())
     }
 
     /// Accounts for a received small argument.
     #[inline]
-    pub fn count(&mut self, length: usize) -> Result<(), ProtocolError> {
+    pub(crate) fn count(&mut self, length: usize) -> Result<(), ProtocolError> {
         self.cost = self.cost.saturating_add(length + CHANGED_ROW_BYTES);
         let uncounted = self.cost - self.share.as_ref().map_or(0, Share::bytes);
         if uncounted < COUNTED_FROM {
@@ -56,7 +56,7 @@ impl Counting {
 
     /// Rejects a request with `bytes` received so far if the process is short of memory. Many requests that are too small for the
     /// budget can still add up.
-    pub fn check_partial(&mut self, bytes: usize) -> Result<(), ProtocolError> {
+    pub(crate) fn check_partial(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         if HEADROOM.refuses_buffer(bytes) && (bytes < FAR_BYTES || HEADROOM.is_exhausted()) {
             return Err(self.refuse(self.held()));
         }
@@ -64,7 +64,7 @@ impl Counting {
     }
 
     /// Consumes the available bytes of a large argument. Returns the argument once it and its line end are complete.
-    pub fn take(
+    pub(crate) fn take(
         &mut self,
         buffer: &mut BytesMut,
         length: usize,
@@ -93,7 +93,7 @@ impl Counting {
     }
 
     /// Discards the available bytes of an argument of a rejected request. Returns whether the argument is complete.
-    pub fn skip(&mut self, buffer: &mut BytesMut, length: usize) -> bool {
+    pub(crate) fn skip(&mut self, buffer: &mut BytesMut, length: usize) -> bool {
         let skipped = self.skipped.get_or_insert(0);
         let come = buffer.len().min(length + 2 - *skipped);
         buffer.advance(come);
@@ -108,7 +108,7 @@ impl Counting {
     }
 
     /// Completes the request. Its budget reservation is attached to the command name, and is released when that is dropped.
-    pub fn finish(&mut self, name: Option<&mut Bytes>) {
+    pub(crate) fn finish(&mut self, name: Option<&mut Bytes>) {
         (self.cost, self.skipped) = (0, None);
         if let Some((share, name)) = self.share.take().zip(name) {
             *name = share.attach(name.clone());

@@ -13,7 +13,7 @@ use super::{Long, More, ReadProgress, Reply};
 /// A fallback reply that is requested only on failure, and a digest of the items already sent.
 pub(super) struct Resume {
     second: BoxFuture<'static, Option<Reply>>,
-    pub sent: Prefix,
+    pub(crate) sent: Prefix,
 }
 
 /// The number and digest of the first items of a reply.
@@ -25,7 +25,7 @@ pub(super) struct Prefix {
 }
 
 impl Prefix {
-    pub fn add(&mut self, item: &Reply) {
+    pub(crate) fn add(&mut self, item: &Reply) {
         self.items += 1;
         if let Reply::Bulk(bytes) = item {
             self.hasher.update(&bytes.len().to_le_bytes());
@@ -39,13 +39,13 @@ impl Prefix {
 }
 
 impl Resume {
-    pub fn new(second: BoxFuture<'static, Option<Reply>>) -> Box<Resume> {
+    pub(crate) fn new(second: BoxFuture<'static, Option<Reply>>) -> Box<Resume> {
         let sent = Prefix::default();
         Box::new(Resume { second, sent })
     }
 
     /// Returns a fetcher that yields the remaining `left` elements from the fallback reply, or `error` if that fails.
-    pub fn into_more(self, left: u64, error: Reply) -> More {
+    pub(crate) fn into_more(self, left: u64, error: Reply) -> More {
         let rest = self.rest(left).boxed().shared();
         Box::new(move || {
             let (rest, error) = (rest.clone(), error.clone());

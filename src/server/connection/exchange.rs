@@ -367,7 +367,7 @@ impl Connection {
         protocol: Protocol,
         long: &Long,
     ) -> Result<(), End> {
-        let env = self.server.node().coordinator.env.clone();
+        let env = self.server.node().coordinator.env().clone();
         let mut part = BytesMut::new();
         let mut more = true;
         let shape = long.shape();

@@ -44,7 +44,7 @@ pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<
     // As in Redis, CLIENT CACHING lasts for a whole transaction, and over other CLIENT commands.
     tracking.caching &= !tracking.is_caching_spent || session.multi.is_some();
     tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
-    tracking.is_supported = node.coordinator.view.load().all_can(TRACKING);
+    tracking.is_supported = node.coordinator.view().load().all_can(TRACKING);
     // A write that is tagged with its client cannot be batched with those of other clients, so it is tagged only if necessary.
     let is_marked = spec.is_some_and(|it| {
         !it.flags.has(Flags::READONLY) && (tracking.options.no_loop || it.waits.is_some())

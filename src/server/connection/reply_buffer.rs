@@ -136,7 +136,7 @@ fn lacks_memory(items: &[Reply]) -> bool {
 /// Returns whether any item is a large value. With very many items, the runtime is first notified that this thread will be busy.
 fn has_large(current: &CurrentNode, items: &[Reply]) -> bool {
     if items.len() >= MANY_ARGUMENTS {
-        current.get().coordinator.env.step_aside();
+        current.get().coordinator.env().step_aside();
     }
     items.iter().any(|item| match item {
         Reply::Bulk(bytes) => bytes.len() >= LARGE_BYTES,

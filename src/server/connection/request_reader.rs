@@ -22,10 +22,10 @@ const AHEAD: usize = 64;
 
 /// A request whose command was looked up.
 pub(super) struct Decoded {
-    pub called: Called,
+    pub(crate) called: Called,
     pub args: Arguments,
     /// Whether a later pipelined command uses the same key: see [`Task::is_followed`](crate::replication::Task::is_followed).
-    pub is_followed: bool,
+    pub(crate) is_followed: bool,
 }
 
 impl Decoded {

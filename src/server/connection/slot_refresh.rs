@@ -81,7 +81,7 @@ impl Connection {
         args: &[bytes::Bytes],
         now: Instant,
     ) -> Option<Reply> {
-        let view = node.coordinator.view.load();
+        let view = node.coordinator.view().load();
         let knows = self.session.slots_seen == Some(view.slots.hash) && !self.ignores_notices();
         if knows || !self.stands_alone() || self.server.is_starting() {
             return None;

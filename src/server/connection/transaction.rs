@@ -566,7 +566,7 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
 
 /// Returns the region that contains all keys, if its coordinator can run the commands atomically.
 fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
-    let view = node.coordinator.view.load();
+    let view = node.coordinator.view().load();
     // A 0.2.0 node cannot copy a key within an atomic transaction.
     let all_copy = || view.nodes.keys().all(|node| view.can(*node, OUTCOMES));
     let fits =

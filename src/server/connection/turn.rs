@@ -27,7 +27,7 @@ pub(super) struct PipelineTurn {
 }
 
 impl PipelineTurn {
-    pub fn new() -> PipelineTurn {
+    pub(crate) fn new() -> PipelineTurn {
         PipelineTurn {
             served: 0,
             most_waiting: FIRST_WAITING.0,
@@ -36,7 +36,7 @@ impl PipelineTurn {
 
     /// Resets the limits for a new batch, whose replies may be larger than those of the last.
     #[inline]
-    pub fn begin_batch(&mut self) {
+    pub(crate) fn begin_batch(&mut self) {
         self.served = 0;
         self.most_waiting = if HEADROOM.is_limited() {
             self.most_waiting.min(FIRST_WAITING.1)
@@ -47,7 +47,7 @@ impl PipelineTurn {
 
     /// Adjusts the limit of pending replies after a flush of `bytes`, for which `waited` replies were pending.
     #[inline]
-    pub fn end(&mut self, waited: usize, bytes: usize) {
+    pub(crate) fn end(&mut self, waited: usize, bytes: usize) {
         self.served = 0;
         if bytes > FLUSH_BYTES && waited > 0 && HEADROOM.is_limited() {
             self.most_waiting = (waited * FLUSH_BYTES / bytes).max(1);

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::progress::FollowerProgress;
+pub(crate) use self::progress::FollowerProgress;
 use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
@@ -261,7 +261,7 @@ impl Sender<'_> {
         put_aux(
             &mut out,
             "ctime",
-            &(self.coordinator.env.now_ms() / 1000).to_string(),
+            &(self.coordinator.env().now_ms() / 1000).to_string(),
         );
         if summary.version < RdbVersion::Redis7 {
             summary.dropped_libraries = libraries.len() as u64;

@@ -25,7 +25,7 @@ const MAX_REPLY_BYTES: u64 = 4096;
 
 /// The idle connections to `MIGRATE` targets.
 #[derive(Default)]
-pub struct LinkPool(Arc<Mutex<Idle>>);
+pub(crate) struct LinkPool(Arc<Mutex<Idle>>);
 
 #[derive(Default)]
 struct Idle {
@@ -41,7 +41,7 @@ pub(super) struct Link {
 }
 
 impl LinkPool {
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.lock().links.len()
     }
 
@@ -141,7 +141,7 @@ impl Link {
         Ok(self)
     }
 
-    pub async fn send(&mut self, commands: &[u8]) -> Result<(), MigrateError> {
+    pub(crate) async fn send(&mut self, commands: &[u8]) -> Result<(), MigrateError> {
         for part in commands.chunks(WRITE_BYTES) {
             within(self.timeout, self.stream.write_all(part))
                 .await
@@ -153,7 +153,7 @@ impl Link {
     }
 
     /// Reads a reply. Only `OK` counts as success, because the local key is then deleted.
-    pub async fn reply(&mut self) -> Result<(), MigrateError> {
+    pub(crate) async fn reply(&mut self) -> Result<(), MigrateError> {
         let mut line = Vec::new();
         let mut bounded = (&mut self.stream).take(MAX_REPLY_BYTES);
         within(self.timeout, bounded.read_until(b'\n', &mut line))

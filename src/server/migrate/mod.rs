@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::try_join_all;
 
 use self::link::Link;
-pub use self::link::LinkPool;
+pub(crate) use self::link::LinkPool;
 use super::Server;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::dump::migrate::Migration;

@@ -66,7 +66,7 @@ fn followers(server: &Server) -> ReplicationFacts {
 
 /// Returns the nodes and slots that the `CLUSTER` commands report.
 pub fn cluster(node: &Node) -> ClusterFacts {
-    let view = node.coordinator.view.load();
+    let view = node.coordinator.view().load();
     let members = view
         .nodes
         .values()
@@ -254,7 +254,7 @@ fn commands(server: &Server) -> Vec<CommandFacts> {
 
 /// Returns a latency histogram for each command that was called, sorted by name. Calls above the last bucket count only in the
 /// total.
-pub fn histograms(stats: &Stats) -> Vec<Histogram> {
+pub(crate) fn histograms(stats: &Stats) -> Vec<Histogram> {
     let called = stats.commands().filter(|(_, stats)| stats.calls.get() > 0);
     let mut all: Vec<Histogram> = called
         .map(|(spec, stats)| Histogram {
@@ -268,7 +268,7 @@ pub fn histograms(stats: &Stats) -> Vec<Histogram> {
 }
 
 /// Bounds in microseconds, each with the calls that took at most that long.
-pub fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
+pub(crate) fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
     let counts = stats.buckets.iter().map(Sum::get).scan(0u64, |sum, count| {
         *sum = sum.saturating_add(count);
         Some(*sum)
@@ -362,7 +362,7 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
 
 fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let census = Census::of(node);
-    let layout = node.coordinator.view.load().ring.clone();
+    let layout = node.coordinator.view().load().ring.clone();
     let (left, eta) = to_take_over(node);
     vec![
         ("transfer_partitions_left", left.to_string()),
@@ -400,7 +400,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
         ("partitions_unsettled", census.catching_up.to_string()),
         (
             "layout_changing",
-            flag(node.coordinator.view.load().epoch.is_changing()),
+            flag(node.coordinator.view().load().epoch.is_changing()),
         ),
         ("layout_version", layout.layout().version().to_string()),
         ("layout_hash", format!("{:032x}", layout.hash())),
@@ -525,7 +525,7 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
 }
 
 fn background(node: &Node) -> Vec<(&'static str, String)> {
-    let slice = node.coordinator.throttle.slice();
+    let slice = node.coordinator.throttle().slice();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
     vec![
@@ -537,7 +537,7 @@ fn background(node: &Node) -> Vec<(&'static str, String)> {
         (
             "background_waited_ms",
             node.coordinator
-                .throttle
+                .throttle()
                 .throttled()
                 .as_millis()
                 .to_string(),
@@ -546,32 +546,32 @@ fn background(node: &Node) -> Vec<(&'static str, String)> {
 }
 
 /// A boolean as `INFO` shows it.
-pub fn flag(yes: bool) -> String {
+pub(crate) fn flag(yes: bool) -> String {
     u8::from(yes).to_string()
 }
 
 /// Counts of nodes and partitions in this node's current view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Census {
-    pub nodes: u64,
+pub(crate) struct Census {
+    pub(crate) nodes: u64,
     /// The reachable nodes, including this one.
-    pub live: u64,
+    pub(crate) live: u64,
     /// Partitions that this node owns.
-    pub owned: u64,
+    pub(crate) owned: u64,
     /// Partitions that this node coordinates.
-    pub coordinated: u64,
+    pub(crate) coordinated: u64,
     /// Coordinated partitions for which this node may still lack acknowledged writes.
-    pub catching_up: u64,
+    pub(crate) catching_up: u64,
     /// Owned partitions with an owner that is down or does not count in quorums.
-    pub short: u64,
+    pub(crate) short: u64,
     /// Owned partitions with fewer available owners than the write quorum of some database.
-    pub without_quorum: u64,
+    pub(crate) without_quorum: u64,
 }
 
 impl Census {
-    pub fn of(node: &Node) -> Census {
+    pub(crate) fn of(node: &Node) -> Census {
         let coordinator = &node.coordinator;
-        let view = coordinator.view.load_full();
+        let view = coordinator.view().load_full();
         let partitions = || view.ring.partitions().iter();
         let coordinated =
             || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
@@ -582,7 +582,7 @@ impl Census {
                 let counting = owners.iter().filter(|owner| view.counts(**owner)).count();
                 owners.contains(&view.me) && counting < least(region.db).min(owners.len())
             };
-            let databases = || (0..coordinator.databases).map(|db| Db(db as u8));
+            let databases = || (0..coordinator.databases()).map(|db| Db(db as u8));
             let fewer =
                 owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
             fewer.count() as u64
@@ -596,7 +596,7 @@ impl Census {
                 .filter(|partition| !coordinator.terms().is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
-            without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),
+            without_quorum: with_fewer_than(&|db| coordinator.quorums().write_of(db).into()),
         }
     }
 }

@@ -25,7 +25,7 @@ const MAX_BYTES: usize = 64;
 
 /// An estimate of the most used keys.
 #[derive(Debug, Default)]
-pub struct HotKeys {
+pub(crate) struct HotKeys {
     commands: Lanes<AtomicU64>,
     kept: Mutex<Kept>,
 }
@@ -43,7 +43,7 @@ struct Kept {
 
 impl HotKeys {
     /// Counts a command that is about to run, and records its keys if it is sampled.
-    pub fn see(&self, spec: Option<&Spec>, args: &Arguments) {
+    pub(crate) fn see(&self, spec: Option<&Spec>, args: &Arguments) {
         if !COUNTS_ANYTHING {
             return;
         }
@@ -72,7 +72,7 @@ impl HotKeys {
     }
 
     /// Returns keys with their estimated commands per second, the hottest first.
-    pub fn hottest(&self, now: Instant) -> Vec<(Bytes, f64)> {
+    pub(crate) fn hottest(&self, now: Instant) -> Vec<(Bytes, f64)> {
         let mut kept = self.kept.lock();
         kept.fade(now);
         let each = ONE_IN as f64 * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64();

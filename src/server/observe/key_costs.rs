@@ -27,13 +27,13 @@ const LEAST_ENTRIES: usize = 128;
 
 /// The running measurement, or the results of the last one.
 #[derive(Default)]
-pub struct KeyCosts {
+pub(crate) struct KeyCosts {
     is_active: AtomicBool,
     measurement: Mutex<Option<Measurement>>,
 }
 
 /// A command that is being measured, or those of a transaction: the keys of each, and the bytes of its request.
-pub struct MeteredCalls(Vec<(Vec<Bytes>, u64)>);
+pub(crate) struct MeteredCalls(Vec<(Vec<Bytes>, u64)>);
 
 struct Measurement {
     options: HotkeysOptions,
@@ -61,7 +61,7 @@ struct Ranking {
 impl KeyCosts {
     /// Notes commands that are about to run, if a measurement is active.
     #[inline]
-    pub fn begin<'a>(
+    pub(crate) fn begin<'a>(
         &self,
         calls: impl IntoIterator<Item = Call<'a>>,
     ) -> Option<Box<MeteredCalls>> {
@@ -71,7 +71,13 @@ impl KeyCosts {
     }
 
     /// Counts finished commands. `weights` say how the commands of a transaction share the bytes of its reply.
-    pub fn end(&self, calls: &MeteredCalls, took: Duration, reply_bytes: u64, weights: &[u64]) {
+    pub(crate) fn end(
+        &self,
+        calls: &MeteredCalls,
+        took: Duration,
+        reply_bytes: u64,
+        weights: &[u64],
+    ) {
         let mut measurement = self.measurement.lock();
         let Some(measurement) = self.active(&mut measurement) else {
             return;
@@ -86,7 +92,7 @@ impl KeyCosts {
     }
 
     /// Answers `HOTKEYS`.
-    pub fn answer(&self, request: HotkeysRequest) -> Answer {
+    pub(crate) fn answer(&self, request: HotkeysRequest) -> Answer {
         let mut measurement = self.measurement.lock();
         match (request, self.active(&mut measurement)) {
             (HotkeysRequest::Start(_), Some(_)) => {
@@ -112,7 +118,7 @@ impl KeyCosts {
     }
 
     /// Whether a measurement is active; `None` if there are no results either.
-    pub fn activity(&self) -> Option<bool> {
+    pub(crate) fn activity(&self) -> Option<bool> {
         let mut measurement = self.measurement.lock();
         measurement
             .is_some()
@@ -137,7 +143,7 @@ impl KeyCosts {
 
 impl MeteredCalls {
     /// The sizes of a transaction's replies, relative to each other.
-    pub fn weights(&self, reply: &Reply) -> Vec<u64> {
+    pub(crate) fn weights(&self, reply: &Reply) -> Vec<u64> {
         match reply {
             Reply::Array(items) if items.len() == self.0.len() => {
                 items.iter().map(|it| it.weight() as u64).collect()

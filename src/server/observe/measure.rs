@@ -215,7 +215,7 @@ fn keys(sampler: &Sampler, page: &mut MetricsPage) {
 
 fn cluster(node: &Node, page: &mut MetricsPage) {
     let census = Census::of(node);
-    let ring = node.coordinator.view.load().ring.clone();
+    let ring = node.coordinator.view().load().ring.clone();
     page.whole(&m::NODES, &["live"], census.live);
     page.whole(
         &m::NODES,
@@ -251,7 +251,7 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
 }
 
 fn background(node: &Node, page: &mut MetricsPage) {
-    let throttle = &node.coordinator.throttle;
+    let throttle = node.coordinator.throttle();
     let slice = throttle.slice();
     let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
@@ -303,7 +303,7 @@ fn standing(node: &Node, page: &mut MetricsPage) {
 
 /// Adds one series per peer, labelled with its node name.
 fn peers(node: &Node, page: &mut MetricsPage) {
-    let view = node.coordinator.view.load_full();
+    let view = node.coordinator.view().load_full();
     let (hints, opinions) = (node.replica().hints().stats(), node.liveness.opinions());
     for standing in view
         .nodes

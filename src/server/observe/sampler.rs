@@ -21,20 +21,20 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The latest samples.
 #[derive(Debug)]
-pub struct Samples {
-    pub commands_per_s: u64,
+pub(crate) struct Samples {
+    pub(crate) commands_per_s: u64,
     /// Bytes a second from clients.
-    pub input_per_s: f64,
+    pub(crate) input_per_s: f64,
     /// Bytes a second to clients.
-    pub output_per_s: f64,
+    pub(crate) output_per_s: f64,
     /// The most memory that was ever seen allocated, in bytes.
-    pub peak: u64,
+    pub(crate) peak: u64,
     /// The bytes allocated at startup.
-    pub startup: u64,
+    pub(crate) startup: u64,
     /// When all writes were last observed to be synced, in seconds since the epoch.
-    pub synced_s: u64,
+    pub(crate) synced_s: u64,
     /// The cluster-wide key counts per database.
-    pub keyspace: BTreeMap<Db, Tally>,
+    pub(crate) keyspace: BTreeMap<Db, Tally>,
     last: Sums,
     /// The next database to probe although it has no known keys. Rotates through all databases.
     turn: u8,
@@ -50,7 +50,7 @@ struct Sums {
 }
 
 impl Samples {
-    pub fn new() -> Samples {
+    pub(crate) fn new() -> Samples {
         let allocated = system::allocated();
         Samples {
             commands_per_s: 0,
@@ -71,13 +71,13 @@ impl Samples {
     }
 
     /// Records the allocated bytes, and returns the peak.
-    pub fn note_memory(&mut self, allocated: u64) -> u64 {
+    pub(crate) fn note_memory(&mut self, allocated: u64) -> u64 {
         self.peak = self.peak.max(allocated);
         self.peak
     }
 
     /// Resets the memory peak and the baseline for rates, for `CONFIG RESETSTAT`.
-    pub fn restart_peaks(&mut self) {
+    pub(crate) fn restart_peaks(&mut self) {
         self.peak = system::allocated();
         self.last = Sums {
             at: Instant::now(),
@@ -109,7 +109,7 @@ impl Default for Samples {
 }
 
 /// Takes the samples, and counts the keys of each database.
-pub struct Sampler {
+pub(crate) struct Sampler {
     current: CurrentNode,
     samples: Mutex<Samples>,
 }
@@ -122,11 +122,11 @@ impl Sampler {
         }
     }
 
-    pub fn samples(&self) -> MutexGuard<'_, Samples> {
+    pub(crate) fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock()
     }
 
-    pub async fn sample(&self, stats: &Stats) {
+    pub(crate) async fn sample(&self, stats: &Stats) {
         let sums = Sums {
             at: Instant::now(),
             commands: stats.total_calls(),
@@ -139,7 +139,7 @@ impl Sampler {
             samples.note_memory(system::allocated());
             samples.synced_s = self.synced_s(samples.synced_s);
         }
-        if !self.current.get().coordinator.view.load().is_alone() {
+        if !self.current.get().coordinator.view().load().is_alone() {
             self.sample_keyspace().await;
         }
     }
@@ -157,7 +157,7 @@ impl Sampler {
     /// The databases that have keys: local counts on a single node, otherwise the latest sample of
     /// the cluster.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
-        let alone = self.current.get().coordinator.view.load().is_alone();
+        let alone = self.current.get().coordinator.view().load().is_alone();
         let tallies = if alone {
             self.local_keyspace()
         } else {
@@ -180,7 +180,7 @@ impl Sampler {
 
     /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
     pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, Tally> {
-        let view = self.current.get().coordinator.view.load_full();
+        let view = self.current.get().coordinator.view().load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
 
@@ -254,7 +254,7 @@ impl Sampler {
 
 impl Server {
     /// Takes samples and checks client buffers once a second.
-    pub async fn sample_loop(self: Arc<Self>) {
+    pub(crate) async fn sample_loop(self: Arc<Self>) {
         loop {
             sleep(PAUSE).await;
             self.pubsub.check_limits();

@@ -26,7 +26,7 @@ pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 
 /// The latest slow commands, and the settings that select them.
 #[derive(Debug, Default)]
-pub struct SlowLog {
+pub(crate) struct SlowLog {
     /// In microseconds; `u64::MAX` disables the log.
     threshold: AtomicU64,
     limit: AtomicUsize,
@@ -44,7 +44,7 @@ struct Kept {
 
 /// A command's arguments, held while it runs.
 #[derive(Debug)]
-pub struct HeldArguments {
+pub(crate) struct HeldArguments {
     spec: &'static Spec,
     args: Arguments,
     /// The number of arguments before truncation.
@@ -53,14 +53,14 @@ pub struct HeldArguments {
 
 impl SlowLog {
     /// An empty log with the bounds of `config`.
-    pub fn new(config: &Config) -> SlowLog {
+    pub(crate) fn new(config: &Config) -> SlowLog {
         let log = SlowLog::default();
         log.configure(config);
         log
     }
 
     /// Applies the slow log settings.
-    pub fn configure(&self, config: &Config) {
+    pub(crate) fn configure(&self, config: &Config) {
         let micros = |slow: Duration| u64::try_from(slow.as_micros()).unwrap_or(u64::MAX);
         self.threshold.store(
             config.slowlog_slower_than.map_or(u64::MAX, micros),
@@ -72,7 +72,11 @@ impl SlowLog {
     }
 
     /// Holds the arguments of a command that may turn out slow.
-    pub fn hold(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<HeldArguments> {
+    pub(crate) fn hold(
+        &self,
+        spec: Option<&'static Spec>,
+        args: &Arguments,
+    ) -> Option<HeldArguments> {
         let spec = spec.filter(|spec| !spec.flags.has(Flags::SKIP_SLOWLOG))?;
         if self.threshold.load(Ordering::Relaxed) == u64::MAX {
             return None;
@@ -86,12 +90,12 @@ impl SlowLog {
     }
 
     /// Whether slow commands are kept with their traces.
-    pub fn follows(&self) -> bool {
+    pub(crate) fn follows(&self) -> bool {
         self.traces.load(Ordering::Relaxed)
     }
 
     /// Logs a finished command if it was slow, with its trace if it has one.
-    pub fn note(
+    pub(crate) fn note(
         &self,
         held: HeldArguments,
         took: Duration,
@@ -113,7 +117,7 @@ impl SlowLog {
     }
 
     /// Returns the latest `count` entries, newest first.
-    pub fn latest(&self, count: usize) -> Vec<SlowEntry> {
+    pub(crate) fn latest(&self, count: usize) -> Vec<SlowEntry> {
         self.kept
             .lock()
             .entries
@@ -123,16 +127,16 @@ impl SlowLog {
             .collect()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.kept.lock().entries.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Removes all entries. Entry ids keep increasing.
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.kept.lock().entries.clear();
     }
 

@@ -37,7 +37,7 @@ const STATUS_ERROR: u8 = 2;
 
 /// Samples commands for tracing, and queues their traces for the collector.
 #[derive(Debug, Default)]
-pub struct Spans {
+pub(crate) struct Spans {
     /// One in this many commands is traced; 0 disables tracing.
     one_in: AtomicU64,
     commands: AtomicU64,
@@ -46,26 +46,26 @@ pub struct Spans {
 
 /// The trace of a finished command.
 #[derive(Debug)]
-pub struct Followed {
-    pub name: String,
+pub(crate) struct Followed {
+    pub(crate) name: String,
     /// The end time, since the epoch.
-    pub ended: Duration,
-    pub took: Duration,
+    pub(crate) ended: Duration,
+    pub(crate) took: Duration,
     /// Whether the reply was an error.
-    pub failed: bool,
+    pub(crate) failed: bool,
     /// The steps of the command's trace.
-    pub steps: Vec<TracedStep>,
+    pub(crate) steps: Vec<TracedStep>,
 }
 
 impl Spans {
-    pub fn new(config: &Config) -> Spans {
+    pub(crate) fn new(config: &Config) -> Spans {
         let spans = Spans::default();
         spans.configure(config);
         spans
     }
 
     /// Applies the configured sampling rate.
-    pub fn configure(&self, config: &Config) {
+    pub(crate) fn configure(&self, config: &Config) {
         let one_in = if config.trace_collector.is_some() {
             config.trace_one_in
         } else {
@@ -75,7 +75,7 @@ impl Spans {
     }
 
     /// Returns whether to trace the next command.
-    pub fn draw(&self) -> bool {
+    pub(crate) fn draw(&self) -> bool {
         let one_in = self.one_in.load(Ordering::Relaxed);
         one_in > 0
             && self
@@ -85,7 +85,7 @@ impl Spans {
     }
 
     /// Queues a traced command for the next export.
-    pub fn take(&self, followed: Followed) {
+    pub(crate) fn take(&self, followed: Followed) {
         let mut waiting = self.waiting.lock();
         if waiting.len() < MOST {
             waiting.push(followed);
@@ -93,7 +93,7 @@ impl Spans {
     }
 
     /// Exports traces for as long as the process runs. An unreachable collector is logged once.
-    pub async fn export(self: Arc<Self>, current: CurrentNode, collector: String) {
+    pub(crate) async fn export(self: Arc<Self>, current: CurrentNode, collector: String) {
         let mut well = true;
         loop {
             sleep(EVERY).await;

@@ -19,7 +19,7 @@ const KEPT: usize = 160;
 
 /// The latency spikes of each event.
 #[derive(Debug, Default)]
-pub struct Spikes {
+pub(crate) struct Spikes {
     /// In milliseconds; 0 disables the monitor.
     threshold: AtomicU64,
     events: Mutex<BTreeMap<&'static str, Event>>,
@@ -34,12 +34,12 @@ struct Event {
 
 impl Spikes {
     /// Sets the minimum duration that is recorded; 0 disables the monitor.
-    pub fn set_threshold(&self, ms: u64) {
+    pub(crate) fn set_threshold(&self, ms: u64) {
         self.threshold.store(ms, Ordering::Relaxed);
     }
 
     /// Records a command's duration, unless the command waits by design.
-    pub fn ran(&self, spec: &Spec, took: Duration) {
+    pub(crate) fn ran(&self, spec: &Spec, took: Duration) {
         if !spec.flags.has(Flags::BLOCKING) {
             self.note(
                 if spec.flags.has(Flags::FAST) {
@@ -53,7 +53,7 @@ impl Spikes {
     }
 
     /// Records an event's duration if it reaches the threshold.
-    pub fn note(&self, event: &'static str, took: Duration) {
+    pub(crate) fn note(&self, event: &'static str, took: Duration) {
         let (ms, threshold) = (
             took.as_millis() as u64,
             self.threshold.load(Ordering::Relaxed),
@@ -77,7 +77,7 @@ impl Spikes {
     }
 
     /// Returns all recorded events, sorted by name.
-    pub fn events(&self) -> Vec<LatencyEvent> {
+    pub(crate) fn events(&self) -> Vec<LatencyEvent> {
         let events = self.events.lock();
         let shown = |(name, event): (&&'static str, &Event)| LatencyEvent {
             name,
@@ -88,7 +88,7 @@ impl Spikes {
     }
 
     /// Removes the named events, or all if `names` is empty. Returns the number removed.
-    pub fn reset(&self, names: &[Bytes]) -> usize {
+    pub(crate) fn reset(&self, names: &[Bytes]) -> usize {
         let mut events = self.events.lock();
         let before = events.len();
         events.retain(|name, _| {

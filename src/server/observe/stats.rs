@@ -37,7 +37,7 @@ impl Sum {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 }
@@ -48,13 +48,13 @@ pub struct CommandStats {
     /// Calls that ran.
     pub calls: Sum,
     /// The total duration of the calls, in microseconds.
-    pub usec: Sum,
+    pub(crate) usec: Sum,
     /// Calls that ran and returned an error.
     pub failed: Sum,
     /// Calls that were refused before they ran.
     pub rejected: Sum,
     /// Calls by how long they took: up to each of [`BUCKETS_US`], then those above.
-    pub buckets: [Sum; BUCKETS_US.len() + 1],
+    pub(crate) buckets: [Sum; BUCKETS_US.len() + 1],
 }
 
 /// Everything that a server counts.
@@ -73,21 +73,21 @@ pub struct ThreadCounts {
     /// Connections accepted.
     pub connections: Sum,
     /// Connections refused.
-    pub rejected_connections: Sum,
+    pub(crate) rejected_connections: Sum,
     /// Bytes read from clients.
-    pub input_bytes: Sum,
+    pub(crate) input_bytes: Sum,
     /// Bytes written to clients.
-    pub output_bytes: Sum,
+    pub(crate) output_bytes: Sum,
     /// Reads from clients' sockets.
-    pub reads: Sum,
+    pub(crate) reads: Sum,
     /// Writes to clients' sockets.
     pub writes: Sum,
     /// Keys that a command asked for and found.
     pub hits: Sum,
     /// Keys that a command asked for and did not find.
-    pub misses: Sum,
+    pub(crate) misses: Sum,
     /// Requests with an unknown command.
-    pub unknown_commands: Sum,
+    pub(crate) unknown_commands: Sum,
 }
 
 impl Default for ThreadCounts {
@@ -144,7 +144,7 @@ impl Stats {
     }
 
     /// Counts a call that ran.
-    pub fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
+    pub(crate) fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
         let Some(stats) = self.of(spec).filter(|_| COUNTS_ANYTHING) else {
             return;
         };
@@ -156,7 +156,7 @@ impl Stats {
     }
 
     /// Counts keyspace hits and misses from the reply of a read. Integer replies (`EXISTS`, `STRLEN`) are not counted.
-    pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
+    pub(crate) fn looked_up(&self, spec: &Spec, reply: &Reply) {
         if !matches!(spec.run, Handler::Read(_)) {
             return;
         }
@@ -174,7 +174,7 @@ impl Stats {
     }
 
     /// Counts a call that was refused before it ran.
-    pub fn rejected(&self, spec: &'static Spec) {
+    pub(crate) fn rejected(&self, spec: &'static Spec) {
         if let Some(stats) = self.of(spec) {
             stats.rejected.add(1);
         }
@@ -204,7 +204,7 @@ impl Stats {
     }
 
     /// Counts of error replies, by a fixed set of codes that no client can extend.
-    pub fn known_errors(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn known_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut known = BTreeMap::new();
         for error in &self.errors {
             let code = CODES
@@ -234,7 +234,7 @@ impl Stats {
     }
 
     /// Calls of all commands that ran.
-    pub fn total_calls(&self) -> u64 {
+    pub(crate) fn total_calls(&self) -> u64 {
         self.counts
             .all()
             .flat_map(|counts| &counts.commands)
@@ -243,7 +243,7 @@ impl Stats {
     }
 
     /// Resets all statistics, for `CONFIG RESETSTAT`.
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         for counts in self.counts.all() {
             counts
                 .commands

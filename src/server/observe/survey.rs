@@ -1,8 +1,8 @@
 //! A snapshot of the reports of all nodes, for `redynamo status`, `top`, `doctor` and `DYNAMO.STATUS`. The command line queries
 //! every node as a client; a node queries the others as a peer.
 
-pub mod doctor;
-pub mod status;
+pub(crate) mod doctor;
+pub(crate) mod status;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -37,22 +37,22 @@ pub struct SurveyedNode {
     /// `host:port` for clients.
     pub address: String,
     /// `host:port` for clients with TLS; empty if it has no port of its own for them.
-    pub tls_address: String,
+    pub(crate) tls_address: String,
     /// The node's failure zone.
-    pub zone: String,
+    pub(crate) zone: String,
     /// The node's relative share of the data.
     pub weight: i64,
     /// The number of partitions that the node owns.
     pub owned: i64,
     /// The node's state according to the first queried node: `live`, `suspect`, `cut`, `dead` or `away`.
-    pub opinion: String,
+    pub(crate) opinion: String,
     /// The node's own report, or why it is missing.
-    pub own: Result<Own, NoReport>,
+    pub(crate) own: Result<Own, NoReport>,
 }
 
 /// Why a member has given no report.
 #[derive(Debug, Clone)]
-pub enum NoReport {
+pub(crate) enum NoReport {
     /// The node does not respond.
     Silent(String),
     /// The node is loading its data or joining the cluster.
@@ -65,14 +65,14 @@ pub enum NoReport {
 #[derive(Debug, Clone, Default)]
 pub struct Own {
     /// Every line of INFO.
-    pub info: BTreeMap<String, String>,
+    pub(crate) info: BTreeMap<String, String>,
     /// The feature bits that it announces.
     pub features: u64,
     pub settings: BTreeMap<String, String>,
     /// The node's view of its peers.
-    pub peers: Vec<Peer>,
+    pub(crate) peers: Vec<Peer>,
     /// The hottest keys, with their commands per second.
-    pub hot_keys: Vec<(String, f64)>,
+    pub(crate) hot_keys: Vec<(String, f64)>,
 }
 
 /// A node as another one sees it.
@@ -80,9 +80,9 @@ pub struct Own {
 pub struct Peer {
     pub name: String,
     /// Whether the peer is reachable.
-    pub live: bool,
+    pub(crate) live: bool,
     /// By how many milliseconds its clock is ahead.
-    pub ahead_ms: Option<i64>,
+    pub(crate) ahead_ms: Option<i64>,
 }
 
 impl Survey {
@@ -183,7 +183,7 @@ impl Own {
     }
 
     /// Whether the node has all data that it can get. A node of 0.2.0 says only whether it is ready.
-    pub fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.is("caught_up") || self.is("ready")
     }
 

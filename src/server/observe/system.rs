@@ -17,23 +17,23 @@ const AT_CLKTCK: u64 = 17;
 
 /// The resource usage of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub struct Process {
-    pub system_us: u64,
-    pub user_us: u64,
+pub(crate) struct Process {
+    pub(crate) system_us: u64,
+    pub(crate) user_us: u64,
     /// Resident memory, in bytes.
-    pub resident: u64,
+    pub(crate) resident: u64,
     /// Address space, in bytes.
-    pub virtual_memory: u64,
+    pub(crate) virtual_memory: u64,
     /// Open file descriptors.
-    pub open_fds: u64,
+    pub(crate) open_fds: u64,
     /// Most file descriptors that may be open.
-    pub max_fds: u64,
+    pub(crate) max_fds: u64,
     /// When it started, in seconds since the epoch.
-    pub started_s: f64,
+    pub(crate) started_s: f64,
 }
 
 impl Process {
-    pub fn read() -> Process {
+    pub(crate) fn read() -> Process {
         let page = auxiliary(AT_PAGESZ, 4096);
         let tick_us = 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1);
         let stat = text("/proc/self/stat");
@@ -57,7 +57,7 @@ impl Process {
     }
 
     /// Processor time for INFO.
-    pub fn cpu(&self) -> CpuFacts {
+    pub(crate) fn cpu(&self) -> CpuFacts {
         CpuFacts {
             system_us: self.system_us,
             user_us: self.user_us,
@@ -66,7 +66,7 @@ impl Process {
 }
 
 /// Bytes of memory that this process may use: the machine's, or those of its control group if that is less.
-pub fn total_memory() -> u64 {
+pub(crate) fn total_memory() -> u64 {
     let machine = Some(meminfo(&text("/proc/meminfo"))).filter(|bytes| *bytes > 0);
     let group = group_memory(Path::new("/sys/fs/cgroup"), &text("/proc/self/cgroup"));
     machine.into_iter().chain(group).min().unwrap_or(0)
@@ -107,7 +107,7 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
 }
 
 /// Bytes of this process that are in memory.
-pub fn resident() -> u64 {
+pub(crate) fn resident() -> u64 {
     static PAGE: LazyLock<u64> = LazyLock::new(|| auxiliary(AT_PAGESZ, 4096));
     let pages = text("/proc/self/statm")
         .split_whitespace()
@@ -117,7 +117,7 @@ pub fn resident() -> u64 {
 }
 
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.
-pub fn os() -> String {
+pub(crate) fn os() -> String {
     let kind = text("/proc/sys/kernel/ostype");
     let kind = if kind.is_empty() {
         std::env::consts::OS
@@ -132,21 +132,21 @@ pub fn os() -> String {
 }
 
 /// Wall time since the epoch; a clock set before it counts as the epoch.
-pub fn wall() -> std::time::Duration {
+pub(crate) fn wall() -> std::time::Duration {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
 }
 
 /// Bytes that the program has allocated.
-pub fn allocated() -> u64 {
+pub(crate) fn allocated() -> u64 {
     // jemalloc refreshes its statistics only when its epoch advances.
     let _ = epoch::advance();
     stats::allocated::read().unwrap_or_default() as u64
 }
 
 /// Returns the allocator's statistics. The caller fills in the other fields (peak, startup, limit, clients, dataset).
-pub fn allocator() -> MemoryFacts {
+pub(crate) fn allocator() -> MemoryFacts {
     let used = allocated();
     MemoryFacts {
         used,
@@ -158,7 +158,7 @@ pub fn allocator() -> MemoryFacts {
 }
 
 /// Formats the allocator's statistics as text.
-pub fn allocator_report() -> String {
+pub(crate) fn allocator_report() -> String {
     let facts = allocator();
     let more = [
         ("metadata", stats::metadata::read()),
@@ -180,7 +180,7 @@ pub fn allocator_report() -> String {
 }
 
 /// Makes jemalloc return unused pages to the system, by setting the decay time to 0 and restoring it.
-pub fn purge() {
+pub(crate) fn purge() {
     for arena in 0..arenas::narenas::read().unwrap_or_default() {
         for kind in ["dirty", "muzzy"] {
             let name = format!("arena.{arena}.{kind}_decay_ms\0");

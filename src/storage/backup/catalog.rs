@@ -15,46 +15,50 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 
 /// The file name suffix of data files.
-pub const DATA: &str = ".backup";
+pub(crate) const DATA: &str = ".backup";
 const MANIFEST: &str = ".json";
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const SCHEDULED: &str = "auto-";
 
 /// Describes one node's verified data file in a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Manifest {
-    pub cluster: ClusterId,
-    pub node: NodeId,
+pub(crate) struct Manifest {
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
     /// All nodes that owned data when the backup was taken.
-    pub owners: Vec<NodeId>,
+    pub(crate) owners: Vec<NodeId>,
     /// The owners' names. Manifests from 0.2.0 lack this field and the next three.
-    pub names: BTreeMap<NodeId, String>,
+    pub(crate) names: BTreeMap<NodeId, String>,
     /// The owners that were unreachable when this node started the backup.
-    pub absent: Vec<NodeId>,
+    pub(crate) absent: Vec<NodeId>,
     /// Whether the backup's name was used before, so that files of absent owners are outdated.
-    pub name_reused: bool,
+    pub(crate) name_reused: bool,
     /// For a scheduled backup: the value of `backup-keep` when it was taken.
-    pub keep: Option<usize>,
+    pub(crate) keep: Option<usize>,
     /// The minimum number of nodes that held each acknowledged write.
-    pub write_quorum: u64,
+    pub(crate) write_quorum: u64,
     /// When the node started the backup, in milliseconds since the Unix epoch.
-    pub began_ms: u64,
+    pub(crate) began_ms: u64,
     /// The name of the node's data file.
-    pub file: String,
+    pub(crate) file: String,
     /// The size and checksum of the data file.
-    pub summary: FileSummary,
+    pub(crate) summary: FileSummary,
 }
 
 impl Manifest {
     /// Writes the manifest, replacing the node's previous manifest for this backup.
-    pub fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let mut upload = location.create(backup, &format!("{}{MANIFEST}", self.node))?;
         upload.write_all(self.encode().as_bytes())?;
         upload.commit()
     }
 
     /// Removes the node's older data files under the same backup name.
-    pub fn remove_superseded(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+    pub(crate) fn remove_superseded(
+        &self,
+        location: &dyn Location,
+        backup: &str,
+    ) -> io::Result<()> {
         let node = self.node.to_string();
         let superseded = |file: &&String| {
             file.starts_with(&node) && !file.ends_with(MANIFEST) && **file != self.file
@@ -67,7 +71,7 @@ impl Manifest {
     }
 
     /// Encodes the manifest as JSON.
-    pub fn encode(&self) -> String {
+    pub(crate) fn encode(&self) -> String {
         let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
         let names: BTreeMap<_, _> = names.collect();
         let fields = json!({
@@ -88,7 +92,7 @@ impl Manifest {
     }
 
     /// Decodes the output of [`Manifest::encode`].
-    pub fn decode(bytes: &[u8]) -> Option<Manifest> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Manifest> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
         let nodes = |list: &Value| -> Option<Vec<NodeId>> {
@@ -125,9 +129,9 @@ impl Manifest {
 pub struct CatalogEntry {
     pub name: String,
     /// The backup's data files, with or without a manifest.
-    pub files: Vec<String>,
+    pub(crate) files: Vec<String>,
     /// The manifests that can be read and whose data file exists.
-    pub manifests: Vec<Manifest>,
+    pub(crate) manifests: Vec<Manifest>,
 }
 
 impl CatalogEntry {
@@ -158,7 +162,7 @@ impl CatalogEntry {
     }
 
     /// Returns the manifest with the latest start time, which has the most recent member list.
-    pub fn newest(&self) -> Option<&Manifest> {
+    pub(crate) fn newest(&self) -> Option<&Manifest> {
         self.manifests
             .iter()
             .max_by_key(|manifest| manifest.began_ms)
@@ -169,7 +173,7 @@ impl CatalogEntry {
         self.manifests.iter().any(|manifest| manifest.node == node)
     }
 
-    pub fn manifest_of(&self, file: &str) -> Option<&Manifest> {
+    pub(crate) fn manifest_of(&self, file: &str) -> Option<&Manifest> {
         self.manifests.iter().find(|manifest| manifest.file == file)
     }
 
@@ -205,18 +209,18 @@ impl CatalogEntry {
 
 /// Returns the name of the backup scheduled at `second`, which is the same on all nodes. Names sort by time and are unique to the
 /// cluster.
-pub fn scheduled_name(cluster: ClusterId, second: u64) -> String {
+pub(crate) fn scheduled_name(cluster: ClusterId, second: u64) -> String {
     let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
     format!("{SCHEDULED}{}-{cluster}", time.strftime("%Y%m%dT%H%M%SZ"))
 }
 
 /// Returns whether `name` is that of a scheduled backup of `cluster`.
-pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
+pub(crate) fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
     name.starts_with(SCHEDULED) && name.ends_with(&format!("Z-{cluster}"))
 }
 
 /// Lists the cluster's scheduled backups, newest first.
-pub fn scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
+pub(crate) fn scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
     names.retain(|name| is_scheduled(cluster, name));
     names.sort();

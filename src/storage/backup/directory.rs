@@ -11,19 +11,19 @@ use super::super::format::sync_dir;
 use super::{Location, Upload};
 
 #[derive(Debug, Clone)]
-pub struct BackupDirectory {
+pub(crate) struct BackupDirectory {
     root: PathBuf,
     reserve: u64,
 }
 
 impl BackupDirectory {
     /// Uses the directory `root`, which is created when the first file is written.
-    pub fn new(root: PathBuf) -> BackupDirectory {
+    pub(crate) fn new(root: PathBuf) -> BackupDirectory {
         BackupDirectory { root, reserve: 0 }
     }
 
     /// Leaves `bytes` free if the directory is on the same disk as `data`: a backup must not stop the node's writes.
-    pub fn sparing(self, data: &Path, bytes: u64) -> BackupDirectory {
+    pub(crate) fn sparing(self, data: &Path, bytes: u64) -> BackupDirectory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
             path.ancestors()
@@ -39,7 +39,7 @@ impl BackupDirectory {
     }
 
     /// Renames a file of a backup, durably.
-    pub fn rename(&self, backup: &str, from: &str, to: &str) -> io::Result<()> {
+    pub(crate) fn rename(&self, backup: &str, from: &str, to: &str) -> io::Result<()> {
         let directory = self.root.join(backup);
         fs::rename(directory.join(from), directory.join(to))?;
         sync_dir(&directory)

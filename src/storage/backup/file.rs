@@ -23,7 +23,7 @@ const MAGIC_BYTES: usize = 18;
 
 /// How the frames of a file are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackupFormat {
+pub(crate) enum BackupFormat {
     /// Format 1, which all releases read.
     Plain,
     /// Format 2: each frame is compressed with LZ4.
@@ -68,10 +68,10 @@ const HEADER_BYTES: u64 = 12;
 
 /// The size and checksum of a whole file. Unlike the frame checksums, it also detects reordered frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileSummary {
-    pub bytes: u64,
+pub(crate) struct FileSummary {
+    pub(crate) bytes: u64,
     /// A hash chained over the checksums of all frames.
-    pub checksum: u64,
+    pub(crate) checksum: u64,
 }
 
 impl Default for FileSummary {
@@ -90,7 +90,7 @@ impl FileSummary {
     }
 }
 
-pub struct BackupWriter {
+pub(crate) struct BackupWriter {
     file: Box<dyn Upload>,
     format: BackupFormat,
     frames: u64,
@@ -99,7 +99,7 @@ pub struct BackupWriter {
 
 impl BackupWriter {
     /// Writes the backup header to an empty file.
-    pub fn new(mut file: Box<dyn Upload>, format: BackupFormat) -> io::Result<BackupWriter> {
+    pub(crate) fn new(mut file: Box<dyn Upload>, format: BackupFormat) -> io::Result<BackupWriter> {
         file.write_all(format.magic())?;
         Ok(BackupWriter {
             file,
@@ -110,7 +110,7 @@ impl BackupWriter {
     }
 
     /// Appends a frame. Empty frames are skipped.
-    pub fn put(&mut self, frame: &[u8]) -> io::Result<()> {
+    pub(crate) fn put(&mut self, frame: &[u8]) -> io::Result<()> {
         if frame.is_empty() {
             return Ok(());
         }
@@ -134,7 +134,7 @@ impl BackupWriter {
     }
 
     /// Writes the trailer and commits the file.
-    pub fn finish(mut self) -> io::Result<FileSummary> {
+    pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
         self.header(0, self.frames)?;
         self.file.commit()?;
         Ok(self.summary)
@@ -152,10 +152,10 @@ pub struct FramePosition {
     /// The byte offset of the frame; 0 denotes the first frame.
     pub at: u64,
     /// The number of preceding frames.
-    pub frames: u64,
+    pub(crate) frames: u64,
 }
 
-pub struct BackupReader {
+pub(crate) struct BackupReader {
     file: Box<dyn Read + Send>,
     format: BackupFormat,
     place: FramePosition,
@@ -164,7 +164,7 @@ pub struct BackupReader {
 
 impl BackupReader {
     /// Reads a backup from its beginning.
-    pub fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
+    pub(crate) fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
         let (format, place) = read_magic(&mut file)?;
         Ok(BackupReader {
             file,
@@ -175,12 +175,12 @@ impl BackupReader {
     }
 
     /// Opens a backup on the disk.
-    pub fn open(path: &Path) -> io::Result<BackupReader> {
+    pub(crate) fn open(path: &Path) -> io::Result<BackupReader> {
         Self::resume(path, FramePosition::default())
     }
 
     /// Opens a backup file and positions the reader at `place`.
-    pub fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
+    pub(crate) fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
         let mut file = File::open(path)?;
         let (format, first) = read_magic(&mut file)?;
         let place = if place.at > 0 { place } else { first };
@@ -194,7 +194,7 @@ impl BackupReader {
     }
 
     /// Reads the last frame of a backup file, seeking past the others.
-    pub fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
+    pub(crate) fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
         let mut file = File::open(path)?;
         let (_, mut next) = read_magic(&mut file)?;
         let mut last = next;
@@ -208,17 +208,17 @@ impl BackupReader {
     }
 
     /// Returns the size and checksum of the frames read so far.
-    pub fn summary(&self) -> FileSummary {
+    pub(crate) fn summary(&self) -> FileSummary {
         self.summary
     }
 
     /// Returns the position of the next frame.
-    pub fn place(&self) -> FramePosition {
+    pub(crate) fn place(&self) -> FramePosition {
         self.place
     }
 
     /// Reads the next frame; `None` at the end of the file.
-    pub fn read(&mut self) -> io::Result<Option<Bytes>> {
+    pub(crate) fn read(&mut self) -> io::Result<Option<Bytes>> {
         let len = u32::from_be_bytes(read_array(&mut self.file)?) as usize;
         let sum = u64::from_be_bytes(read_array(&mut self.file)?);
         if len == 0 {
@@ -283,7 +283,7 @@ fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
 }
 
 /// Creates the error for a corrupt file, as opposed to an inaccessible one.
-pub fn damage(what: &str) -> io::Error {
+pub(crate) fn damage(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 

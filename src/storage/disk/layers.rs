@@ -12,11 +12,11 @@ use crate::storage::{Frozen, Space, StoreError};
 /// The active and sealed memtables.
 pub(super) struct Layers {
     /// The memtable of the WAL segment that is being written.
-    pub active: Memtable,
+    pub(crate) active: Memtable,
     /// The id of the staged batch file at the start of the active segment, if any.
-    pub staged: Option<u64>,
+    pub(crate) staged: Option<u64>,
     /// The memtables of sealed segments, oldest first.
-    pub sealed: Vec<Arc<Sealed>>,
+    pub(crate) sealed: Vec<Arc<Sealed>>,
 }
 
 /// A snapshot of one keyspace across the memtables and tables.
@@ -28,7 +28,7 @@ pub(super) struct FrozenLayers {
 }
 
 impl FrozenLayers {
-    pub fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
+    pub(crate) fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
         let sealed = layers.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         let memtables = std::iter::once(&layers.active).chain(sealed);
         FrozenLayers {
@@ -57,7 +57,7 @@ impl Frozen for FrozenLayers {
 
 impl Layers {
     /// Looks up a row in the memtables. Returns `Some(None)` for a tombstone.
-    pub fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         let sealed = || {
             self.sealed
                 .iter()
@@ -71,7 +71,7 @@ impl Layers {
     }
 
     /// Returns an iterator over the range for each memtable, newest first.
-    pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
+    pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         std::iter::once(&self.active)
             .chain(sealed)
@@ -123,7 +123,7 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
 
 impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<L, I> {
     /// Takes the layers newest first.
-    pub fn new(layers: Vec<L>, mut stored: I) -> Self {
+    pub(crate) fn new(layers: Vec<L>, mut stored: I) -> Self {
         Merged {
             layers,
             next: stored.next(),

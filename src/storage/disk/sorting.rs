@@ -24,7 +24,7 @@ pub(super) struct Unsorted {
     /// The total size of `frames`, changed only under its lock.
     bytes: AtomicUsize,
     /// Signalled when the queue reaches `WAKING_BYTES`. Used with the store's `stopping` mutex.
-    pub enough: Condvar,
+    pub(crate) enough: Condvar,
 }
 
 impl Shared {

@@ -57,34 +57,34 @@ impl<T: Begins> Neighbours for Branch<T> {
 
 impl<T: Begins + Clone> Branch<T> {
     /// Creates a branch with one child.
-    pub fn of(part: T) -> Self {
+    pub(crate) fn of(part: T) -> Self {
         let mut branch = Branch::default();
         branch.insert(0, part);
         branch
     }
 
     /// Returns the number of children.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.parts.len()
     }
 
     /// Returns the children in key order.
-    pub fn parts(&self) -> &[Arc<T>] {
+    pub(crate) fn parts(&self) -> &[Arc<T>] {
         &self.parts
     }
 
     /// Returns the child at index `at`.
-    pub fn part(&self, at: usize) -> Option<&Arc<T>> {
+    pub(crate) fn part(&self, at: usize) -> Option<&Arc<T>> {
         self.parts.get(at)
     }
 
     /// Returns a child for writing, copying it first if it is shared.
-    pub fn part_mut(&mut self, at: usize) -> Option<&mut T> {
+    pub(crate) fn part_mut(&mut self, at: usize) -> Option<&mut T> {
         self.parts.get_mut(at).map(Arc::make_mut)
     }
 
     /// Inserts a child at index `at`.
-    pub fn insert(&mut self, at: usize, part: T) {
+    pub(crate) fn insert(&mut self, at: usize, part: T) {
         self.parts.insert(at, Arc::new(part));
         self.numbers.insert(at, 0);
         self.note_first(at);
@@ -94,7 +94,7 @@ impl<T: Begins + Clone> Branch<T> {
     }
 
     /// Updates the abbreviated key of child `at` after its first key has changed.
-    pub fn note_first(&mut self, at: usize) {
+    pub(crate) fn note_first(&mut self, at: usize) {
         match self.key(at).map(|first| self.guide.number(first)) {
             Some(None) => self.rebuild_guide(),
             number => {
@@ -106,7 +106,7 @@ impl<T: Begins + Clone> Branch<T> {
     }
 
     /// Splits off and returns the upper half of the children.
-    pub fn split(&mut self) -> Self {
+    pub(crate) fn split(&mut self) -> Self {
         let half = self.len() / 2;
         let (numbers, parts) = (self.numbers.split_off(half), self.parts.split_off(half));
         let mut upper = Branch {

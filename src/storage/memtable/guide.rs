@@ -27,7 +27,7 @@ pub(super) struct Guide {
 
 impl Guide {
     /// Computes the common prefix of all keys from `first` to `last`.
-    pub fn between(first: &[u8], last: &[u8]) -> Guide {
+    pub(crate) fn between(first: &[u8], last: &[u8]) -> Guide {
         let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         match first.get(..common).zip(u16::try_from(common).ok()) {
             Some((begin, common)) if usize::from(common) >= BYTES => Guide {
@@ -39,7 +39,7 @@ impl Guide {
     }
 
     /// Returns the abbreviation of `key`; `None` if the key lacks the common prefix.
-    pub fn number(self, key: &[u8]) -> Option<Number> {
+    pub(crate) fn number(self, key: &[u8]) -> Option<Number> {
         if self.common == 0 {
             return Some(number(key));
         }

@@ -36,7 +36,7 @@ impl Neighbours for Leaf {
 
 impl Leaf {
     /// Creates a leaf with one row.
-    pub fn of(row: Row) -> Leaf {
+    pub(crate) fn of(row: Row) -> Leaf {
         let mut leaf = Leaf::empty(Guide::default());
         leaf.insert(0, row);
         leaf
@@ -53,24 +53,24 @@ impl Leaf {
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Returns the row at position `at` in key order.
-    pub fn row(&self, at: usize) -> Option<&Row> {
+    pub(crate) fn row(&self, at: usize) -> Option<&Row> {
         let place = self.places.get(..self.len)?.get(at)?;
         self.rows.get(usize::from(*place))?.as_ref()
     }
 
     /// Returns the number of rows that sort before `key`.
-    pub fn place(&self, key: &[u8]) -> usize {
+    pub(crate) fn place(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
     /// Prefetches every cache line that a search needs. Does not branch on the loaded data, so loads for several leaves can
     /// overlap.
-    pub fn touch(&self) -> u64 {
+    pub(crate) fn touch(&self) -> u64 {
         let lines = self
             .numbers
             .iter()
@@ -82,7 +82,7 @@ impl Leaf {
     }
 
     /// Prefetches the row that this key would replace, if there is one.
-    pub fn touch_row(&self, key: &[u8]) -> u64 {
+    pub(crate) fn touch_row(&self, key: &[u8]) -> u64 {
         let at = self.guide.number(key).map_or(0, |number| {
             self.numbers().partition_point(|other| *other < number)
         });
@@ -93,7 +93,7 @@ impl Leaf {
     }
 
     /// Replaces the row at position `at`.
-    pub fn replace(&mut self, at: usize, row: Row) {
+    pub(crate) fn replace(&mut self, at: usize, row: Row) {
         let place = self.places.get(at).copied().map(usize::from);
         if let Some(old) = place.and_then(|place| self.rows.get_mut(place)) {
             *old = Some(row);
@@ -101,7 +101,7 @@ impl Leaf {
     }
 
     /// Inserts a row at position `at`. If the leaf is full, splits it and returns the new right sibling.
-    pub fn put(&mut self, at: usize, row: Row) -> Option<Leaf> {
+    pub(crate) fn put(&mut self, at: usize, row: Row) -> Option<Leaf> {
         if self.len < LEAF_ROWS {
             self.insert(at, row);
             return None;

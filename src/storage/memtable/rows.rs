@@ -54,7 +54,7 @@ impl Rows {
     }
 
     /// Turns the range into a descending one.
-    pub fn back(self) -> RowsBack {
+    pub(crate) fn back(self) -> RowsBack {
         let Rows {
             mut groups,
             group,

@@ -41,13 +41,13 @@ const MOST_CONTENTS_BYTES: u64 = 4096;
 /// A table file listed in a manifest.
 #[derive(PartialEq, Eq)]
 pub(in crate::storage) struct ListedTable {
-    pub tree: PathBuf,
+    pub(crate) tree: PathBuf,
     id: u64,
-    pub checksum: u128,
+    pub(crate) checksum: u128,
 }
 
 impl ListedTable {
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.tree.join("tables").join(self.id.to_string())
     }
 }

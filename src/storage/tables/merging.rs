@@ -31,7 +31,7 @@ const ROOM_FOR_READERS: u64 = 256 << 20;
 
 impl Tables {
     /// Whether flushes have to wait for merging.
-    pub fn behind(&self) -> bool {
+    pub(crate) fn behind(&self) -> bool {
         Space::ALL.into_iter().any(|space| {
             let most = if self.is_stalled(space) {
                 RUNS_FULL
@@ -48,7 +48,7 @@ impl Tables {
 
     /// Returns whether no tree needs a merge.
     #[cfg(test)]
-    pub fn are_merged(&self) -> bool {
+    pub(crate) fn are_merged(&self) -> bool {
         self.all_trees()
             .all(|tree| runs(tree) < usize::from(UNMERGED) && !is_layered(tree))
     }
@@ -57,7 +57,7 @@ impl Tables {
     /// reports whether the write load is high.
     ///
     /// A corrupt table suspends compaction but does not fail the store, whose other rows may be the only copies.
-    pub fn tidy(
+    pub(crate) fn tidy(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,
@@ -112,7 +112,7 @@ impl Tables {
 
     /// Merges tables until no merge is needed, disk space is insufficient or `stop` returns true. Runs concurrently with reads
     /// and flushes. Returns whether anything was merged.
-    pub fn merge(
+    pub(crate) fn merge(
         &self,
         capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,

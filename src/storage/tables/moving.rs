@@ -76,7 +76,7 @@ pub(super) fn overlap(tree: &Keyspace) -> u64 {
 
 impl Cuts {
     /// Returns the index of the tree that holds `key`.
-    pub fn tree_of(&self, space: Space, key: &[u8]) -> usize {
+    pub(crate) fn tree_of(&self, space: Space, key: &[u8]) -> usize {
         let cut = &self.0[space as usize];
         if key < &cut.until[..] {
             cut.other()
@@ -86,7 +86,7 @@ impl Cuts {
     }
 
     /// Splits `[from, to)` into one range per tree, in key order. An empty `to` means no upper bound.
-    pub fn parts<'a>(
+    pub(crate) fn parts<'a>(
         &'a self,
         space: Space,
         from: &'a [u8],
@@ -195,12 +195,12 @@ impl Tables {
     }
 
     /// Returns whether a copying compaction of the keyspace is in progress.
-    pub fn is_moving(&self, space: Space) -> bool {
+    pub(crate) fn is_moving(&self, space: Space) -> bool {
         !self.cuts.read().0[space as usize].until.is_empty()
     }
 
     /// Copies the next rows of a keyspace to its other tree. Returns false if there is too little disk space.
-    pub fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
+    pub(crate) fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
         let _alone = self.writing.lock();
         self.change(|| self.steps.take(|| self.move_some(space, capacity)))
     }
@@ -269,14 +269,14 @@ impl Tables {
     }
 
     /// Deletes table files that no reader uses any more.
-    pub fn let_go(&self) -> Result<(), String> {
+    pub(crate) fn let_go(&self) -> Result<(), String> {
         let _alone = self.writing.lock();
         self.change(|| self.forget_lists())
     }
 
     /// Returns whether obsolete files were kept for readers that have since finished. On a full disk, no later merge would delete
     /// them.
-    pub fn has_files_to_let_go(&self) -> bool {
+    pub(crate) fn has_files_to_let_go(&self) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
             && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
     }

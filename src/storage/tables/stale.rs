@@ -32,7 +32,7 @@ pub(super) struct Stale {
 
 impl Stale {
     /// Estimates stale data from table metadata, assuming that each tombstone deletes a row of average size.
-    pub fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Stale {
+    pub(crate) fn of<'a>(trees: impl Iterator<Item = &'a Keyspace>) -> Stale {
         let (mut stale, mut removals, mut items) = (Stale::default(), 0, 0);
         for tree in trees {
             for table in tree.tree.current_version().iter_tables() {
@@ -49,12 +49,12 @@ impl Stale {
     }
 
     /// Resets the estimate when a copying compaction starts, since it will drop all stale rows.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.bytes = 0;
     }
 
     /// Lowers the estimate after a merge has freed `bytes` on disk.
-    pub fn shrink(&mut self, bytes: u64) {
+    pub(crate) fn shrink(&mut self, bytes: u64) {
         let before_compression = (bytes as f64 / self.ratio()) as u64;
         self.bytes = self.bytes.saturating_sub(before_compression);
     }
@@ -97,7 +97,7 @@ impl Tables {
     }
 
     /// Estimates the uncompressed bytes in tables that `rows` overwrite or delete. `count` is the number of rows.
-    pub fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
+    pub(crate) fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
         sample(rows, count, |row| {
             let cuts = self.cuts.read();
             let size = self
@@ -111,7 +111,13 @@ impl Tables {
 
     /// Returns whether the stale bytes, plus `more`, justify a copying compaction. The threshold is lower with little free space,
     /// and higher in a `busy` store, where merges also reclaim space.
-    pub fn is_stale(&self, space: Space, more: u64, capacity: DiskCapacity, busy: bool) -> bool {
+    pub(crate) fn is_stale(
+        &self,
+        space: Space,
+        more: u64,
+        capacity: DiskCapacity,
+        busy: bool,
+    ) -> bool {
         if second_name(space).is_none() {
             return false;
         }

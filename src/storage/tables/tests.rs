@@ -17,12 +17,12 @@ use crate::base::rng::Rng;
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Room for steps of 128 KB.
-pub const LITTLE: DiskCapacity = DiskCapacity {
+pub(crate) const LITTLE: DiskCapacity = DiskCapacity {
     free: LEAST_ROOM,
     size: 1 << 30,
 };
 
-pub fn open(path: &Path) -> (DataDir, Tables) {
+pub(crate) fn open(path: &Path) -> (DataDir, Tables) {
     let mut dir = DataDir::open(path).unwrap();
     let tables = Tables::open(
         &dir,
@@ -36,7 +36,7 @@ pub fn open(path: &Path) -> (DataDir, Tables) {
     (dir, tables)
 }
 
-pub fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
+pub(crate) fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
     let mut memtable = Memtable::default();
     for (key, value) in rows {
         let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
@@ -73,14 +73,14 @@ const ROOM_TO_MOVE: DiskCapacity = DiskCapacity {
 };
 
 /// Creates a temporary directory, on tmpfs if available, because these tests sync thousands of times.
-pub fn quick_dir() -> tempfile::TempDir {
+pub(crate) fn quick_dir() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm")
         .or_else(|_| tempfile::tempdir())
         .unwrap()
 }
 
 /// Makes the keyspaces of `spaces` in `rows` as versions up to 0.2 did.
-pub fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Keyspace>) {
+pub(crate) fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Keyspace>) {
     let db = Database::builder(rows).worker_threads_unchecked(0);
     let db = db.open().unwrap();
     let policy = || CompressionPolicy::new(compression::FORMER);
@@ -91,7 +91,7 @@ pub fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Key
 }
 
 /// Ingests a sorted run into a tree, bypassing the limit on runs.
-pub fn add_run(tree: &Keyspace, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) {
+pub(crate) fn add_run(tree: &Keyspace, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) {
     let mut ingestion = tree.start_ingestion().unwrap();
     for (key, value) in rows {
         ingestion.write(key, value).unwrap();
@@ -99,16 +99,16 @@ pub fn add_run(tree: &Keyspace, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>
     ingestion.finish().unwrap();
 }
 
-pub fn key(number: u64) -> Vec<u8> {
+pub(crate) fn key(number: u64) -> Vec<u8> {
     number.to_be_bytes().to_vec()
 }
 
 /// Returns a 1 KB value that compresses to about a quarter of its size.
-pub fn document(number: u64) -> Vec<u8> {
+pub(crate) fn document(number: u64) -> Vec<u8> {
     noise(number, 200).repeat(5)
 }
 
-pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut rng = Rng::new(seed);
     let mut noise = Vec::with_capacity(bytes + 8);
     while noise.len() < bytes {

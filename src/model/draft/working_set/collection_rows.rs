@@ -111,7 +111,7 @@ impl RowEditor<'_> {
 
     /// Drops a key's range tombstones, once every owner is known to have seen the dots that they
     /// name.
-    pub fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
+    pub(crate) fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.set.rows[at];
         let held: SmallVec<[Dot; 2]> = dots
@@ -172,7 +172,11 @@ impl RowEditor<'_> {
 
     /// Subtracts deleted sums from counters that other actors incremented before they learned of the deletion. `seen` lists each
     /// row with its sums at the time of deletion.
-    pub fn take_off(&mut self, head: &Bytes, seen: &[((Tag, Bytes), Seen)]) -> Result<(), Fault> {
+    pub(crate) fn take_off(
+        &mut self,
+        head: &Bytes,
+        seen: &[((Tag, Bytes), Seen)],
+    ) -> Result<(), Fault> {
         let head_at = self.locate_row(head.clone())?;
         for ((tag, row), seen) in seen {
             if self.locate_existing(row)? {

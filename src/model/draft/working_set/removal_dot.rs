@@ -5,7 +5,7 @@ use super::{Row, RowEditor};
 impl RowEditor<'_> {
     /// If some row only loses versions, issues one more dot and supersedes it at once. No version has that dot, so it
     /// enters another clock only with the whole delta, or by a join (see rule 1 (clock join)). Call it last.
-    pub fn issue_dot_for_removals(&mut self) {
+    pub(crate) fn issue_dot_for_removals(&mut self) {
         let only_loses = |row: &&mut Row| row.made.is_empty() && !row.superseded.is_empty();
         if let Some(row) = self.set.rows.iter_mut().find(only_loses) {
             let dot = self.scope.issue_dot();

@@ -44,12 +44,12 @@ pub struct Became {
 
 impl Became {
     /// Returns whether the key had expired, and its remains were removed or overwritten.
-    pub fn has_expired(&self, now: u64) -> bool {
+    pub(crate) fn has_expired(&self, now: u64) -> bool {
         has_ended(&self.before, now) && !has_ended(&self.after, now)
     }
 
     /// Returns whether the visible elements of the key are unchanged.
-    pub fn is_unchanged_for_readers(&self, now: u64) -> bool {
+    pub(crate) fn is_unchanged_for_readers(&self, now: u64) -> bool {
         let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
         !has_ended(&self.before, now)
             && self
@@ -59,7 +59,7 @@ impl Became {
     }
 
     /// Returns the expired hash fields that were removed or overwritten, sorted by deadline.
-    pub fn expired_fields(&self, now: u64) -> Vec<Bytes> {
+    pub(crate) fn expired_fields(&self, now: u64) -> Vec<Bytes> {
         let end = |cell: &Cell| Visible::of(cell.versions(), 0).map(|it| it.deadline());
         let has_expired =
             |cell: &Cell| end(cell).is_some() && Visible::of(cell.versions(), now).is_none();
@@ -73,7 +73,7 @@ impl Became {
     }
 
     /// Returns the existing hash fields that were changed or removed, in the order of the changes.
-    pub fn changed_fields(&self, now: u64) -> Vec<Bytes> {
+    pub(crate) fn changed_fields(&self, now: u64) -> Vec<Bytes> {
         let rows = self
             .rows
             .iter()
@@ -115,7 +115,7 @@ impl RowEditor<'_> {
     }
 
     /// Rolls back to the savepoint. Dots issued since then will be reused.
-    pub fn go_back(&mut self) {
+    pub(crate) fn go_back(&mut self) {
         let Some(saved) = self.set.saved.take() else {
             return;
         };
@@ -133,7 +133,7 @@ impl RowEditor<'_> {
 
 impl WorkingSet {
     /// Returns the keys changed since the savepoint.
-    pub fn changed_since(&self) -> Vec<Became> {
+    pub(crate) fn changed_since(&self) -> Vec<Became> {
         let Some(saved) = &self.saved else {
             return Vec::new();
         };

@@ -66,7 +66,7 @@ pub(super) enum WalkEnd {
 
 impl CachedRows {
     /// Creates an empty cache. `is_known` means that the key is known to have no rows.
-    pub fn new(is_known: bool) -> CachedRows {
+    pub(crate) fn new(is_known: bool) -> CachedRows {
         let first = Piece::new(b"", is_known);
         CachedRows {
             weight: first.weight(),
@@ -77,16 +77,16 @@ impl CachedRows {
     }
 
     /// Returns the memory usage in bytes.
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.weight
     }
 
-    pub fn is_one_piece(&self) -> bool {
+    pub(crate) fn is_one_piece(&self) -> bool {
         self.others.is_empty()
     }
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
-    pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let piece = self.pieces_down_from(&LowerBound::of(name)).next()?;
         let (at, is_there) = piece.find(name);
         let entry = piece.entry(at);
@@ -97,7 +97,7 @@ impl CachedRows {
     }
 
     /// Sets a row, or removes it if `value` is empty.
-    pub fn put(&mut self, name: &[u8], value: &[u8]) {
+    pub(crate) fn put(&mut self, name: &[u8], value: &[u8]) {
         if value.len() > LONGEST_ROW {
             *self = CachedRows::new(false);
         } else if name.len() < LONGEST_NAME && !self.change(name, |piece| piece.put(name, value)) {
@@ -107,7 +107,7 @@ impl CachedRows {
     }
 
     /// Records that `rows` are all visible rows of `[from, to)`.
-    pub fn fill<'r>(
+    pub(crate) fn fill<'r>(
         &mut self,
         from: &[u8],
         to: &[u8],
@@ -120,7 +120,7 @@ impl CachedRows {
     }
 
     /// Calls `each` with the rows of `[from, to)` in ascending order, until it returns false.
-    pub fn walk_up(
+    pub(crate) fn walk_up(
         &self,
         from: &[u8],
         to: &[u8],
@@ -152,7 +152,7 @@ impl CachedRows {
     }
 
     /// Like [`CachedRows::walk_up`], in descending order.
-    pub fn walk_down(
+    pub(crate) fn walk_down(
         &self,
         from: &[u8],
         to: &[u8],
@@ -183,7 +183,7 @@ impl CachedRows {
     }
 
     /// Evicts the next piece, unless it was used since the previous eviction pass. Returns false at the end of a pass.
-    pub fn evict_next(&mut self) -> bool {
+    pub(crate) fn evict_next(&mut self) -> bool {
         let next = match self.hand.take() {
             None => Some(LowerBound::of(b"")),
             Some(last) => self

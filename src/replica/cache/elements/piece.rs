@@ -21,11 +21,11 @@ pub(super) struct Piece {
 /// A cache entry, which covers all row names from its own name up to that of the next entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Interval<'a> {
-    pub name: &'a [u8],
+    pub(crate) name: &'a [u8],
     /// The encoded row with this name; empty if there is no such row.
-    pub value: &'a [u8],
+    pub(crate) value: &'a [u8],
     /// True if the interval is known to contain no other row; false if the interval is not cached.
-    pub is_known: bool,
+    pub(crate) is_known: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -45,23 +45,23 @@ impl Place {
 }
 
 impl Piece {
-    pub fn new(bound: &[u8], is_known: bool) -> Piece {
+    pub(crate) fn new(bound: &[u8], is_known: bool) -> Piece {
         let mut piece = Piece::default();
         piece.insert(0, bound, b"", is_known);
         piece
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.places.len()
     }
 
     /// Returns the memory usage in bytes, including the piece's slot in a half-full B-tree.
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.bytes.capacity() + self.places.capacity() * size_of::<Place>() + 3 * size_of::<Piece>()
     }
 
     #[inline]
-    pub fn entry(&self, at: usize) -> Interval<'_> {
+    pub(crate) fn entry(&self, at: usize) -> Interval<'_> {
         let place = self.places[at];
         let (name, value) =
             self.bytes[place.start as usize..][..place.len()].split_at(place.name_len.into());
@@ -74,7 +74,7 @@ impl Piece {
 
     /// Returns the index of the entry whose interval contains `name`, and whether the name matches exactly. `name` must not be
     /// below the piece's lower bound.
-    pub fn find(&self, name: &[u8]) -> (usize, bool) {
+    pub(crate) fn find(&self, name: &[u8]) -> (usize, bool) {
         let (common, hint) = (usize::from(self.common), hint_of(name, self.common));
         // A linear scan avoids the dependent memory loads of a binary search.
         let below = self
@@ -110,21 +110,21 @@ impl Piece {
     }
 
     /// Returns whether the piece consists of a single interval and holds no row.
-    pub fn is_bare(&self) -> bool {
+    pub(crate) fn is_bare(&self) -> bool {
         matches!(self.places[..], [Place { value_len: 0, .. }])
     }
 
-    pub fn note_use(&self) {
+    pub(crate) fn note_use(&self) {
         self.is_used.store(true, Ordering::Relaxed);
     }
 
     /// Returns and resets the piece's "recently used" flag.
-    pub fn take_use(&mut self) -> bool {
+    pub(crate) fn take_use(&mut self) -> bool {
         std::mem::take(self.is_used.get_mut())
     }
 
     /// Sets a row, or removes it if `value` is empty. Does nothing and returns false if the row's interval is not cached.
-    pub fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
+    pub(crate) fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
         let (at, is_there) = self.find(name);
         let place = self.places[at];
         if !place.is_known {
@@ -147,7 +147,7 @@ impl Piece {
     }
 
     /// Marks `[from, to)` as completely cached. Without `to`, the range extends to the end of the piece.
-    pub fn mark_known(&mut self, from: &[u8], to: Option<&[u8]>) {
+    pub(crate) fn mark_known(&mut self, from: &[u8], to: Option<&[u8]>) {
         let start = self.cut(from);
         let end = match to {
             Some(to) => self.cut(to),
@@ -162,7 +162,7 @@ impl Piece {
     }
 
     /// Splits off the upper half, if the piece is too large.
-    pub fn split(&mut self) -> Option<Piece> {
+    pub(crate) fn split(&mut self) -> Option<Piece> {
         if self.len() <= MOST.0 && (self.live <= MOST.1 || self.len() <= 2) {
             return None;
         }

@@ -38,7 +38,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub fn new(from: &Bytes, to: &Bytes, descends: bool) -> Scan {
+    pub(crate) fn new(from: &Bytes, to: &Bytes, descends: bool) -> Scan {
         Scan {
             from: from.clone(),
             to: to.clone(),

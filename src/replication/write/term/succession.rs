@@ -17,7 +17,7 @@ use crate::replication::quorum::to_meet_all;
 impl HeldTerms {
     /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
     /// failure.
-    pub async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
+    pub(crate) async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
         let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
         let call = self
             .core
@@ -37,7 +37,7 @@ impl HeldTerms {
     /// Learns the terms that this node may have granted and forgotten, and says whether enough of `peers` answered.
     ///
     /// N − W other owners know each such term, so any W others include one of them. If W = N only a fence needs grants.
-    pub async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
+    pub(crate) async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
         let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;
         let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
@@ -61,7 +61,7 @@ impl HeldTerms {
     }
 
     /// Returns whether this node and `granted` intersect every write quorum of the partition's pending owners, if any.
-    pub fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
+    pub(crate) fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let has_granted =
             |id: &&NodeId| granted.contains(id) || **id == view.me && view.counts(view.me);

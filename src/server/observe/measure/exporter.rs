@@ -120,7 +120,7 @@ fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
 
 /// Adds the slot coverage metrics, whether or not cluster mode is enabled.
 fn cluster(server: &Server, page: &mut MetricsPage) {
-    let view = server.node().coordinator.view.load_full();
+    let view = server.node().coordinator.view().load_full();
     let partitions = view.ring.partitions();
     let covered = partitions
         .iter()

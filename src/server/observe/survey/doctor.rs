@@ -30,7 +30,7 @@ const OWN_FILES: f64 = 512.0;
 const USUAL_SKEW_MS: u64 = 500;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Grade {
+pub(crate) enum Grade {
     Good,
     /// A warning: this may cause a problem later.
     Doubtful,
@@ -39,7 +39,7 @@ pub enum Grade {
 }
 
 impl Grade {
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Grade::Good => "ok",
             Grade::Doubtful => "warn",
@@ -50,11 +50,11 @@ impl Grade {
 
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    pub grade: Grade,
-    pub what: String,
+pub(crate) struct Finding {
+    pub(crate) grade: Grade,
+    pub(crate) what: String,
     /// What to do; empty if nothing is to be done.
-    pub advice: String,
+    pub(crate) advice: String,
 }
 
 impl fmt::Display for Finding {
@@ -95,7 +95,7 @@ const CHECKS: [(Check, &str); 17] = [
 ];
 
 /// Runs all checks, and returns their results, including those that pass.
-pub fn findings(survey: &Survey) -> Vec<Finding> {
+pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
     let checked = if survey.answered().count() < survey.nodes.len() {
         "the nodes that answer"
     } else {
@@ -115,7 +115,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Formats the findings as text.
-pub fn text(findings: &[Finding]) -> String {
+pub(crate) fn text(findings: &[Finding]) -> String {
     findings
         .iter()
         .map(|finding| format!("{finding}\n"))

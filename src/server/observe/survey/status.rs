@@ -11,7 +11,7 @@ use super::{NoReport, Own, Survey, SurveyedNode};
 type Column = (&'static str, fn(&SurveyedNode, &Own) -> String);
 
 /// The columns of the node table.
-pub const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 11] = [
     ("STATE", |_, own| state(own).to_owned()),
     ("ZONE", |node, _| node.zone.clone()),
     ("WEIGHT", |node, _| node.weight.to_string()),
@@ -66,7 +66,7 @@ fn state_of(node: &SurveyedNode) -> &str {
 }
 
 /// Returns a node's table row. An unreachable node shows only its state, zone and weight.
-pub fn line(node: &SurveyedNode) -> Vec<String> {
+pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
@@ -84,7 +84,7 @@ pub fn line(node: &SurveyedNode) -> Vec<String> {
 }
 
 /// Summarizes the layout and key counts in one line.
-pub fn contents(survey: &Survey) -> String {
+pub(crate) fn contents(survey: &Survey) -> String {
     let own = |name: &str| {
         survey
             .answered()
@@ -136,7 +136,7 @@ pub(super) fn keys(own: &Own) -> u64 {
 }
 
 /// Formats the output of `redynamo status`.
-pub fn text(survey: &Survey) -> String {
+pub(crate) fn text(survey: &Survey) -> String {
     let mut rows = vec![
         std::iter::once("NODE".to_owned())
             .chain(COLUMNS.map(|(title, _)| title.to_owned()))
@@ -169,7 +169,7 @@ pub fn text(survey: &Survey) -> String {
 }
 
 /// The status of a cluster as JSON.
-pub fn to_json(survey: &Survey) -> Value {
+pub(crate) fn to_json(survey: &Survey) -> Value {
     let node = |node: &SurveyedNode| {
         let own = node.own.as_ref().ok();
         json!({
@@ -214,12 +214,12 @@ pub fn table(rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a fraction as a percentage.
-pub fn share(part: f64) -> String {
+pub(crate) fn share(part: f64) -> String {
     format!("{:.0} %", part * 100.0)
 }
 
 /// Formats a duration in a human-readable unit.
-pub fn duration(seconds: f64) -> String {
+pub(crate) fn duration(seconds: f64) -> String {
     match seconds {
         0.0 => "-".to_owned(),
         ..1.0 => format!("{:.1} ms", seconds * 1e3),
@@ -229,7 +229,7 @@ pub fn duration(seconds: f64) -> String {
 }
 
 /// A size in bytes, formatted for people.
-pub fn bytes(count: f64) -> String {
+pub(crate) fn bytes(count: f64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB"];
     let at = (0..units.len() - 1)
         .find(|at| count < 1024f64.powi(*at as i32 + 1))

@@ -5,7 +5,7 @@ use crate::replication::availability::{Availability, KeyShare};
 
 impl Own {
     /// Returns the availability that the node reports; `None` for a 0.2.0 node.
-    pub fn availability(&self) -> Option<Availability> {
+    pub(crate) fn availability(&self) -> Option<Availability> {
         Some(Availability {
             serves: self.text("not_serving").is_empty(),
             readable: KeyShare::of_word(self.text("keys_readable"))?,
@@ -18,7 +18,7 @@ impl Own {
 
 impl Survey {
     /// Returns the most pessimistic report among the nodes that serve the most keys, and the number of nodes that serve fewer.
-    pub fn availability(&self) -> Option<(Availability, usize)> {
+    pub(crate) fn availability(&self) -> Option<(Availability, usize)> {
         let all = || self.answered().filter_map(|(_, own)| own.availability());
         let keys = |it: &Availability| (it.writable, it.readable);
         let most = all().map(|it| keys(&it)).max()?;

@@ -17,7 +17,7 @@ use crate::base::timeouts::storage::{
 use crate::config::{BucketConfig, RoleSource};
 
 #[derive(Debug, thiserror::Error)]
-pub enum RoleError {
+pub(crate) enum RoleError {
     #[error("cannot be reached ({0})")]
     Transport(#[from] ureq::Error),
     #[error("answered {status} {code}")]

@@ -5,9 +5,9 @@ use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
 
 /// The keys and prefixes directly below a prefix.
 #[derive(Default)]
-pub struct BucketListing {
-    pub keys: Vec<String>,
-    pub prefixes: Vec<String>,
+pub(crate) struct BucketListing {
+    pub(crate) keys: Vec<String>,
+    pub(crate) prefixes: Vec<String>,
 }
 
 /// Parses one page of a listing and its continuation token, if any.

@@ -160,7 +160,7 @@ fn rename(names: &mut Names, change: &NameChange) {
 
 impl ModelDisk {
     /// Loads the tree below `root` and treats all of it as synced.
-    pub fn of(root: &Path) -> ModelDisk {
+    pub(crate) fn of(root: &Path) -> ModelDisk {
         let mut disk = ModelDisk {
             root: root.to_owned(),
             nodes: Vec::new(),
@@ -190,7 +190,7 @@ impl ModelDisk {
     }
 
     /// Applies a system call. Returns whether it changed anything below the root.
-    pub fn apply(&mut self, call: &Call) -> bool {
+    pub(crate) fn apply(&mut self, call: &Call) -> bool {
         self.try_apply(call).unwrap_or(false)
     }
 
@@ -304,23 +304,23 @@ impl ModelDisk {
     }
 
     /// The path by which a descriptor was opened.
-    pub fn path(&self, fd: u64) -> &str {
+    pub(crate) fn path(&self, fd: u64) -> &str {
         self.open.get(&fd).map_or("", |descriptor| &descriptor.path)
     }
 
     /// Returns a deleted file that is still open and thus occupies disk space.
-    pub fn deleted_but_open(&self) -> Option<&str> {
+    pub(crate) fn deleted_but_open(&self) -> Option<&str> {
         let held = self.open.values().find(|descriptor| descriptor.is_deleted);
         held.map(|descriptor| descriptor.path.as_str())
     }
 
     /// Closes all descriptors, as at process exit.
-    pub fn close_all(&mut self) {
+    pub(crate) fn close_all(&mut self) {
         self.open.clear();
     }
 
     /// Writes to the directory `to` a random state that a power cut could leave.
-    pub fn write_after_a_power_cut(&self, to: &Path, rng: &mut Rng) {
+    pub(crate) fn write_after_a_power_cut(&self, to: &Path, rng: &mut Rng) {
         let mut chance = || *rng.pick(&[0.0, 0.5, 0.9, 1.0]).unwrap();
         self.write_out(0, to, (chance(), chance()), rng);
     }
@@ -347,7 +347,7 @@ impl ModelDisk {
     }
 
     /// Asserts that the model's visible state matches the real directory.
-    pub fn assert_is_like(&self, root: &Path) {
+    pub(crate) fn assert_is_like(&self, root: &Path) {
         self.compare(0, root);
     }
 

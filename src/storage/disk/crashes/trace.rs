@@ -49,7 +49,7 @@ pub(super) struct Name(pub Option<u64>, pub String);
 /// The recorded system calls of one process.
 #[derive(Debug, Default)]
 pub(super) struct Record {
-    pub calls: Vec<Call>,
+    pub(crate) calls: Vec<Call>,
     /// How often each system call was made.
     counts: BTreeMap<String, u64>,
 }
@@ -93,7 +93,7 @@ impl Fault {
 
 impl Record {
     /// Runs a child process to completion and parses its strace output, which is written to `file`.
-    pub fn of_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> Record {
+    pub(crate) fn of_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> Record {
         let mut strace = Command::new("strace");
         strace.args([
             "-f",

@@ -93,13 +93,13 @@ impl<E: ToString> From<E> for Trouble {
 }
 
 impl Plan {
-    pub fn put_into_environment(&self, command: &mut Command) {
+    pub(crate) fn put_into_environment(&self, command: &mut Command) {
         let (dir, planted) = (self.dir.display(), u8::from(self.flushes_without_sync));
         let (seed, process, boot) = (self.seed, self.process, self.boot);
         command.env(PLAN, format!("{seed} {process} {boot} {planted} {dir}"));
     }
 
-    pub fn from_environment() -> Option<Plan> {
+    pub(crate) fn from_environment() -> Option<Plan> {
         let text = std::env::var(PLAN).ok()?;
         let words: Vec<&str> = text.splitn(5, ' ').collect();
         let number = |at: usize| words[at].parse::<u64>().unwrap();
@@ -209,7 +209,7 @@ fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
 
 /// Opens and verifies a directory after a power cut, optionally flushing its WAL. Returns the commit count and the `MARK` file's
 /// value.
-pub fn recover(
+pub(crate) fn recover(
     dir: &Path,
     seed: u64,
     boot: u64,
@@ -249,7 +249,7 @@ fn flush_without_sync(store: &DiskStore) -> Result<(), Trouble> {
 }
 
 /// Creates a format 2 directory with commits in both its tables and its WAL. Returns the number of commits.
-pub fn make_format_2(dir: &Path, seed: u64) -> u64 {
+pub(crate) fn make_format_2(dir: &Path, seed: u64) -> u64 {
     let (_db, trees) = make_former_database(&dir.join("rows"), &Space::ALL[..4]);
     for ((space, key), value) in rows_after(seed, FORMER_COMMITS / 2) {
         add_run(&trees[space as usize], [(key.to_vec(), value.to_vec())]);
