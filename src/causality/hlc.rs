@@ -49,11 +49,6 @@ pub struct TooFarAhead {
 pub struct Hlc(AtomicU64);
 
 impl Hlc {
-    /// Creates a clock whose stamps are all greater than `high_water`, which was persisted before the restart.
-    fn starting_after(high_water: Stamp) -> Self {
-        Hlc(AtomicU64::new(high_water.0))
-    }
-
     /// Issues a stamp at wall time `now` (milliseconds) that is greater than every stamp issued or observed so far.
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::at(now).0;
@@ -120,7 +115,7 @@ mod tests {
 
     #[test]
     fn timestamps_after_a_restart_exceed_the_persisted_high_water_mark() {
-        let hlc = Hlc::starting_after(Stamp::at(5_000));
+        let hlc = Hlc(AtomicU64::new(Stamp::at(5_000).0));
         assert!(hlc.tick(1_000).stamp > Stamp::at(5_000));
     }
 }

@@ -80,6 +80,7 @@ impl<'a> Visible<'a> {
     }
 
     /// Returns the sum of the live counter increments, or `None` if there are none.
+    #[cfg(test)]
     pub fn shares(&self) -> Option<i128> {
         self.shares
     }

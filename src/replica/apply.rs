@@ -5,17 +5,18 @@
 //!
 //! A dot is looked up only in its own row, never in the whole change, which may have a million rows.
 
+mod dot_changes;
 mod seen;
 mod several;
 mod storing;
 mod summaries;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use self::dot_changes::{changed_by, check_updates, gone_with, in_order};
 pub(super) use self::several::RegionDraft;
 use self::storing::{put, stored_form};
 use super::cache::ranks::Moved;
@@ -710,116 +711,8 @@ impl ApplyPath<'_> {
     }
 }
 
-/// Checks that rows and clock change together. A version missing from the clock could never be deleted, and a dot that enters the
-/// clock before its version deletes that version everywhere.
-fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gained: &[Dot]) {
-    for dot in gained {
-        check!(
-            !state.clock.contains(*dot),
-            "{region} added version {dot} twice"
-        );
-    }
-    let mut gained = Gained::from_slice(gained);
-    gained.sort_unstable();
-    for RowUpdate { before, after, .. } in updates {
-        for dot in after.dots().filter(|dot| !before.holds(*dot)) {
-            check!(
-                gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
-                "version {dot} was added to a row of {region} but not to its clock"
-            );
-            // See rule 2 (range tombstones).
-            check!(
-                !state
-                    .clear
-                    .as_ref()
-                    .is_some_and(|clear| clear.contains(dot)),
-                "version {dot} was added to a row of {region} after it was cleared"
-            );
-        }
-    }
-}
-
 /// The row keys and new contents of changed rows other than head rows.
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
-/// Orders head rows first, so that their range tombstones apply before the elements of the same delta.
-fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
-    let is_head = move |(row, _): &&(Bytes, RowChange)| rows.len() == 1 || RowKey::is_head(row);
-    let others = rows.iter().filter(move |row| !is_head(row));
-    rows.iter().filter(is_head).chain(others)
-}
-
-/// Up to this many rows are searched linearly instead of through a set.
-const FEW: usize = 4;
-
-/// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
-fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
-    let mut gone = Clock::new();
-    let mut add = |dot: Dot| _ = gone.add(dot);
-    // Avoid building a set for few rows: anti-entropy calls this once for every row.
-    let many: BTreeSet<Dot> = match row_update.len() {
-        0..=FEW => BTreeSet::new(),
-        _ => row_update
-            .iter()
-            .flat_map(|row_update| row_update.after.dots())
-            .collect(),
-    };
-    let stays = |dot: &Dot| match row_update.len() {
-        0..=FEW => row_update
-            .iter()
-            .any(|row_update| row_update.after.holds(*dot)),
-        _ => many.contains(dot),
-    };
-    row_update
-        .iter()
-        .flat_map(|row_update| row_update.before.dots())
-        .filter(|dot| !stays(dot))
-        .for_each(&mut add);
-    gained
-        .iter()
-        .copied()
-        .filter(|dot| !stays(dot))
-        .for_each(&mut add);
-    gone
-}
-
 /// The dots that a change adds to the region's clock.
 type Gained = SmallVec<[Dot; 2]>;
-
-/// Applies `change` to a row's versions, or returns `None` if they stay the same. `hides` holds the dots that range tombstones
-/// hide. Dots that are new to the region are appended to `gained`.
-fn changed_by(
-    before: &Cell,
-    state: &RegionState,
-    hides: Option<&Clock>,
-    gained: &mut Gained,
-    change: &RowChange,
-) -> Option<Cell> {
-    let known = Known {
-        clock: &state.clock,
-        clear: hides,
-    };
-    // A dot belongs to one row, so do not search the dots of earlier rows, which would take quadratic time.
-    let mut after = None;
-    let from = gained.len();
-    for dot in &change.superseded {
-        if before.holds(*dot) {
-            after.get_or_insert_with(|| before.clone()).remove(*dot);
-        }
-        if !known.clock.contains(*dot) && !gained[from..].contains(dot) {
-            gained.push(*dot);
-        }
-    }
-    for version in &change.new {
-        if gained[from..].contains(&version.dot) || known.clock.contains(version.dot) {
-            continue;
-        }
-        if !known.clears(version.dot) {
-            after
-                .get_or_insert_with(|| before.clone())
-                .insert(version.detached());
-        }
-        gained.push(version.dot);
-    }
-    after
-}

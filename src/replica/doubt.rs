@@ -5,32 +5,10 @@
 //! There are no false positives: a region's counter advances under its lock before a dot leaves the node, it resumes above all
 //! leased counters after an unclean stop, and the dots of a former actor count as foreign.
 
-use super::identity::Identity;
 use super::region::RegionState;
 use crate::causality::counter::Seen;
 use crate::causality::{Cell, Clock, Dot, Known, Payload, Version};
-use crate::model::view::UNISSUED;
-use crate::model::{Delta, Fault};
-
-impl Identity {
-    /// Fails, and stops the actor from issuing dots, if `names` reports that a request contains a dot of this node that was never
-    /// issued. `names` runs under the region's lock.
-    pub(super) fn refuse_unissued(
-        &self,
-        state: &RegionState,
-        names: impl FnOnce() -> bool,
-    ) -> Result<(), Fault> {
-        if !names() {
-            return Ok(());
-        }
-        if state.actor.is_some_and(|actor| self.doubt(actor)) {
-            tracing::warn!(
-                "{UNISSUED}: this node cannot coordinate writes until it has taken a new actor id"
-            );
-        }
-        Err(Fault::NoDots(UNISSUED))
-    }
-}
+use crate::model::Delta;
 
 /// Returns whether a delta contains a dot of this node that the node never issued.
 pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {

@@ -32,10 +32,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::region::RegionState;
 use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::ActorId;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
+use crate::model::view::UNISSUED;
 use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
 /// The number of dots that one lease allows each region. A busy region uses a few hundred thousand per second.
@@ -342,6 +344,24 @@ impl Identity {
         let last = Change::put(Space::Node, LAST_KEY, now.ceiling.to_be_bytes().to_vec());
         self.store.write(vec![last], Durability::Synced)?;
         self.store.set_mark(&Mark { clean: true, ..now }.write())
+    }
+
+    /// Fails, and stops the actor from issuing dots, if `names` reports that a request contains a dot of this node that was never
+    /// issued. `names` runs under the region's lock.
+    pub(super) fn refuse_unissued(
+        &self,
+        state: &RegionState,
+        names: impl FnOnce() -> bool,
+    ) -> Result<(), Fault> {
+        if !names() {
+            return Ok(());
+        }
+        if state.actor.is_some_and(|actor| self.doubt(actor)) {
+            tracing::warn!(
+                "{UNISSUED}: this node cannot coordinate writes until it has taken a new actor id"
+            );
+        }
+        Err(Fault::NoDots(UNISSUED))
     }
 
     fn raise(&self, ceiling: u64) -> Result<(), StoreError> {

@@ -89,7 +89,7 @@ pub(crate) struct RegionState {
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
-    pub(super) fence: Option<Fence>,
+    pub(super) fence: Option<ReservedKeys>,
 }
 
 /// Whether a region's stored rows were checked against its counts and Merkle tree.
@@ -105,7 +105,7 @@ pub(super) enum Audited {
 
 /// The keys that a [`RegionState`] covers during a reservation. Unrelated to a coordinator's fence.
 #[derive(Debug)]
-pub(super) enum Fence {
+pub(super) enum ReservedKeys {
     /// Only the reserved keys.
     Within(Arc<KeySet>),
     /// All keys except the reserved ones.
@@ -293,7 +293,7 @@ impl RegionState {
     #[inline]
     pub(crate) fn reserved(&self) -> Option<&Arc<KeySet>> {
         match &self.fence {
-            Some(Fence::Around(keys)) => Some(keys),
+            Some(ReservedKeys::Around(keys)) => Some(keys),
             _ => None,
         }
     }
@@ -303,8 +303,8 @@ impl RegionState {
     pub(crate) fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
             None => Ok(()),
-            Some(Fence::Within(keys)) if keys.has_row(row) => Ok(()),
-            Some(Fence::Around(keys)) if !keys.has_row(row) => Ok(()),
+            Some(ReservedKeys::Within(keys)) if keys.has_row(row) => Ok(()),
+            Some(ReservedKeys::Around(keys)) if !keys.has_row(row) => Ok(()),
             Some(_) => Err(self.effort.stop(Stop::Strayed)),
         }
     }

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
 
 use super::identity::Identity;
-use super::long_work::LongWork;
+use super::long_work::{Access, Demand, Length, LongWork, Stop};
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
@@ -253,6 +253,40 @@ impl RegionTable {
             Db(db) => usize::from(db) * count,
         };
         first + usize::from(region.partition.0)
+    }
+
+    /// Runs `work` on the demanded keys, and restarts it whenever it is [stopped](super::long_work::Effort::stopped).
+    /// Work that was stopped must change nothing.
+    #[inline]
+    pub(super) fn within<T, E: From<Fault>>(
+        &self,
+        region: Region,
+        mut demand: Demand,
+        mut work: impl FnMut(&mut Access) -> Result<T, E>,
+    ) -> Result<T, E> {
+        loop {
+            let mut access = self.access(region, demand)?;
+            let done = work(&mut access);
+            match access.effort.stopped() {
+                None => return done,
+                Some(Stop::Long) => demand.length = Length::Long,
+                Some(Stop::Strayed) => demand.keys = &KeySet::all,
+                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
+            }
+        }
+    }
+
+    /// Waits until the demanded keys are free, then locks the region or reserves the keys.
+    #[inline]
+    pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
+        let mut access = if demand.length == Length::Long {
+            Access::reserve(self, region, (demand.keys)())?
+        } else {
+            Access::Locked(self.lock_for(region, demand.keys)?)
+        };
+        let when_long = demand.length == Length::Unknown;
+        access.effort.allow_stops(when_long, demand.may_refuse);
+        Ok(access)
     }
 
     fn state(&self, region: Region) -> &Mutex<RegionState> {

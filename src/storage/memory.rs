@@ -95,6 +95,7 @@ impl MemoryStore {
     }
 
     /// Makes all writes and syncs fail, as on a full or broken disk. Reads still succeed.
+    #[cfg(test)]
     pub(crate) fn fail_writes(&self, reason: &str) {
         self.faults.write().writes_fail = Some(reason.into());
     }
@@ -105,6 +106,7 @@ impl MemoryStore {
     }
 
     /// Simulates a checksum mismatch: reads of this row fail until it is rewritten.
+    #[cfg(test)]
     fn rot(&self, space: Space, key: &[u8]) {
         self.faults
             .write()
@@ -113,6 +115,7 @@ impl MemoryStore {
     }
 
     /// Makes reads of the `MARK` file fail until it is rewritten.
+    #[cfg(test)]
     fn rot_mark(&self) {
         self.faults.write().mark_rotten = true;
     }

@@ -24,7 +24,7 @@ pub struct HashTree(Option<Box<Levels>>);
 pub type Hashes = [u128; 32];
 
 /// The hashes of a non-empty tree. A parent is the XOR of its children, so the same XOR updates every level.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Levels {
     root: u128,
     branches: Hashes,
@@ -81,38 +81,6 @@ impl HashTree {
             levels.leaves[branch % BRANCHES]
         })
     }
-
-    /// Returns the indexes of the branches that differ from a peer's [`branches`](Self::branches).
-    fn differing_branches(&self, peer: &Hashes) -> Vec<usize> {
-        differing(&self.branches(), peer).collect()
-    }
-
-    /// Returns the leaves of `branch` that differ from a peer's [`leaves`](Self::leaves), numbered as for
-    /// [`toggle`](Self::toggle).
-    fn differing_leaves(&self, branch: usize, peer: &Hashes) -> Vec<usize> {
-        let first = branch % BRANCHES * LEAVES_PER_BRANCH;
-        differing(&self.leaves(branch), peer)
-            .map(|leaf| first + leaf)
-            .collect()
-    }
-}
-
-impl Default for Levels {
-    fn default() -> Self {
-        Levels {
-            root: 0,
-            branches: [0; BRANCHES],
-            leaves: [[0; LEAVES_PER_BRANCH]; BRANCHES],
-        }
-    }
-}
-
-fn differing(mine: &Hashes, theirs: &Hashes) -> impl Iterator<Item = usize> {
-    mine.iter()
-        .zip(theirs)
-        .enumerate()
-        .filter(|(_, (mine, theirs))| mine != theirs)
-        .map(|(at, _)| at)
 }
 
 #[cfg(test)]
@@ -143,10 +111,12 @@ mod tests {
         if mine.root() == theirs.root() {
             return Vec::new();
         }
-        let branches = mine.differing_branches(&theirs.branches());
-        branches
-            .into_iter()
-            .flat_map(|b| mine.differing_leaves(b, &theirs.leaves(b)))
+        let differing = |a: Hashes, b: Hashes| (0..a.len()).filter(move |at| a[*at] != b[*at]);
+        differing(mine.branches(), theirs.branches())
+            .flat_map(|b| {
+                differing(mine.leaves(b), theirs.leaves(b))
+                    .map(move |leaf| b * LEAVES_PER_BRANCH + leaf)
+            })
             .collect()
     }
 

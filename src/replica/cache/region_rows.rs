@@ -278,7 +278,7 @@ impl RegionRows<'_> {
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
             let left = without_hidden(cell.clone(), Some(&fresh));
             summarize::count_row(&mut summary, row, &left, |row, cell| {
-                row_hash(self.cache.seed, row, cell)
+                row_hash(self.cache.seed(), row, cell)
             });
         };
         let mut from = RowKey::element(row, Kind::Hash.tag(), b"");

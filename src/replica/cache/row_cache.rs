@@ -45,7 +45,7 @@ pub(crate) struct RowCache {
     /// Indexed by the upper 32 bits of the hash. The count is a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
-    pub(super) seed: u64,
+    seed: u64,
     /// The size limit in bytes.
     capacity: AtomicU64,
     weight: AtomicU64,
@@ -366,6 +366,10 @@ impl RowCache {
 
     pub(crate) fn set_cold(&self, is_cold: bool) {
         self.is_cold.store(is_cold, Ordering::Release);
+    }
+
+    pub(super) fn seed(&self) -> u64 {
+        self.seed
     }
 
     fn shard(&self, hash: u128) -> &Shard {

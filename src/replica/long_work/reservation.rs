@@ -17,10 +17,10 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use super::{Held, Stop};
+use super::Held;
 use crate::base::id::Region;
 use crate::model::{Fault, KeySet};
-use crate::replica::region::{Fence, RegionState, Tally};
+use crate::replica::region::{RegionState, ReservedKeys, Tally};
 use crate::replica::region_table::{Locked, RegionTable};
 
 /// The keys that a command declares, and its expected duration.
@@ -72,67 +72,31 @@ pub(in crate::replica) struct Reservation<'a> {
     _held: Held,
 }
 
-impl RegionTable {
-    /// Does `work` on the keys that it names, and again each time that it was [stopped](super::Effort::stopped).
-    /// Work that was stopped must change nothing.
-    #[inline]
-    pub(in crate::replica) fn within<T, E: From<Fault>>(
-        &self,
-        region: Region,
-        mut demand: Demand,
-        mut work: impl FnMut(&mut Access) -> Result<T, E>,
-    ) -> Result<T, E> {
-        loop {
-            let mut access = self.access(region, demand)?;
-            let done = work(&mut access);
-            match access.effort.stopped() {
-                None => return done,
-                Some(Stop::Long) => demand.length = Length::Long,
-                Some(Stop::Strayed) => demand.keys = &KeySet::all,
-                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
-            }
-        }
-    }
-
-    /// Waits until the demanded keys are free, then locks the region or reserves the keys.
-    #[inline]
-    pub(in crate::replica) fn access(
-        &self,
-        region: Region,
-        demand: Demand,
-    ) -> Result<Access<'_>, Fault> {
-        let mut access = if demand.length == Length::Long {
-            Access::Reserved(self.reserve(region, (demand.keys)())?)
-        } else {
-            Access::Locked(self.lock_for(region, demand.keys)?)
-        };
-        let when_long = demand.length == Length::Unknown;
-        access.effort.allow_stops(when_long, demand.may_refuse);
-        Ok(access)
-    }
-
+impl Access<'_> {
     #[cold]
-    fn reserve(&self, region: Region, keys: KeySet) -> Result<Box<Reservation<'_>>, Fault> {
+    pub(in crate::replica) fn reserve(
+        regions: &RegionTable,
+        region: Region,
+        keys: KeySet,
+    ) -> Result<Access<'_>, Fault> {
         let keys = Arc::new(keys);
-        let mut whole = self.lock_soon(region)?;
+        let mut whole = regions.lock_soon(region)?;
         let mut state = whole.split_off(&keys);
-        state.fence = Some(Fence::Within(keys.clone()));
-        whole.fence = Some(Fence::Around(keys.clone()));
-        let mut held = self.long_work().hold(region, keys);
+        state.fence = Some(ReservedKeys::Within(keys.clone()));
+        whole.fence = Some(ReservedKeys::Around(keys.clone()));
+        let mut held = regions.long_work().hold(region, keys);
         drop(whole);
         held.announce();
-        Ok(Box::new(Reservation {
-            regions: self,
+        Ok(Access::Reserved(Box::new(Reservation {
+            regions,
             region,
             counts: state.tally(),
             dots_until: state.counter,
             state,
             _held: held,
-        }))
+        })))
     }
-}
 
-impl Access<'_> {
     /// Claims the dots up to `last` for a draft. If this returns false, the draft must be evaluated again from the state's new
     /// counter.
     #[inline]

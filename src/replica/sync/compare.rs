@@ -75,11 +75,6 @@ impl AntiEntropy<'_> {
             .unwrap_or_default()
     }
 
-    /// Returns a row's Merkle leaf.
-    pub(crate) fn leaf(&self, row: &[u8]) -> Option<u16> {
-        RowKey::token_of(row).map(|token| leaf_of(self.partitions, token) as u16)
-    }
-
     /// Returns a number that changes when the region is dropped or reopened.
     pub fn incarnation(&self, region: Region) -> u64 {
         self.regions.existing(region).map_or_else(
