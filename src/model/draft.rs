@@ -453,11 +453,14 @@ impl<'a> Draft<'a> {
                 .iter()
                 .for_each(|row| row.check(self.scope.context()));
         }
-        let changed = self.rows.into_rows().filter(Row::is_changed);
-        (
-            changed.map(Row::finish).collect(),
-            self.scope.context().counter,
-        )
+        // A loop moves each row less often than an iterator chain does.
+        let mut changed = SmallVec::new();
+        for row in self.rows.into_rows() {
+            if row.is_changed() {
+                changed.push(row.finish());
+            }
+        }
+        (changed, self.scope.context().counter)
     }
 
     fn row(&mut self, key: &[u8]) -> Result<&Row, Fault> {

@@ -35,8 +35,9 @@ impl RowKey {
 
     /// Appends the encoded key of a head row.
     pub(crate) fn put_head_at(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
-        out.put_u8(db.0);
-        out.put_u64(token.raw());
+        let mut prefix = [db.0; 9];
+        prefix[1..].copy_from_slice(&token.raw().to_be_bytes());
+        out.put_slice(&prefix);
         put_varint(out, key.len() as u64);
         out.put_slice(key);
         out.put_u8(Tag::HEAD.byte());

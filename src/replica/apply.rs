@@ -34,7 +34,6 @@ use super::{Applied, Replica};
 use crate::base::id::Region;
 use crate::base::invariant::{self, check, enforce};
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::base::scratch::carve;
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
 use crate::model::draft::Changed;
@@ -77,7 +76,7 @@ struct ReadyRows {
     moved: Moved,
     growth: DataSize,
     /// The note of the gained dots, followed at `derived_at` by that of the derived state.
-    notes: Bytes,
+    notes: Vec<u8>,
     derived_at: usize,
 }
 
@@ -186,7 +185,7 @@ impl ApplyPath<'_> {
             "{region} issued version number {counter}, beyond its reserved range"
         );
         let mut gained = Gained::default();
-        gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
+        (state.counter..counter).for_each(|n| gained.push(state.dot(n + 1)));
         let mut delta = Delta::new(region);
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         let first = state.dot(state.counter + 1);
@@ -583,23 +582,21 @@ impl ApplyPath<'_> {
                 state.note_ended(row, after);
             }
         }
-        let mut derived_at = 0;
-        let notes = carve(gained.len() * 16 + heads.len() * 48, |out| {
-            note_dots(region, gained, out);
-            derived_at = out.len();
-            if let Some(mut entries) = note_derived(state, region, out) {
-                for (head, (_, hash, _)) in heads.iter().zip(&marks) {
-                    entries.head(
-                        leaf_of(self.partitions, head.token),
-                        *hash,
-                        &head.before,
-                        &head.after,
-                    );
-                }
-                entries.size(&growth);
-                entries.finish(self.stamps.latest());
+        let mut notes = Vec::with_capacity(64);
+        note_dots(region, gained, &mut notes);
+        let derived_at = notes.len();
+        if let Some(mut entries) = note_derived(state, region, &mut notes) {
+            for (head, (_, hash, _)) in heads.iter().zip(&marks) {
+                entries.head(
+                    leaf_of(self.partitions, head.token),
+                    *hash,
+                    &head.before,
+                    &head.after,
+                );
             }
-        });
+            entries.size(&growth);
+            entries.finish(self.stamps.latest());
+        }
         Ok(ReadyRows {
             heads,
             marks,

@@ -213,13 +213,17 @@ impl Decoder {
         let mut spans = [(0, 0); ORDINARY_ARGUMENTS];
         let (spans, len) = self.ordinary(buffer, &mut spans)?;
         self.searched = 0;
-        let request = buffer.split_to(len).freeze();
-        Some(
-            spans
-                .iter()
-                .map(|&(begin, end)| request.slice(begin..end))
-                .collect(),
-        )
+        let mut request = buffer.split_to(len).freeze();
+        let mut arguments = Arguments::with_capacity(spans.len());
+        let (&(begin, end), others) = spans.split_last()?;
+        for &(begin, end) in others {
+            arguments.push(request.slice(usize::from(begin)..usize::from(end)));
+        }
+        // The last argument takes over the request's reference to the buffer, which saves two atomic operations.
+        request.truncate(end.into());
+        request.advance(begin.into());
+        arguments.push(request);
+        Some(arguments)
     }
 
     /// Returns the byte range of each argument of the first request in `buffer`, and the request's length.
@@ -227,8 +231,8 @@ impl Decoder {
     fn ordinary<'a>(
         &self,
         buffer: &[u8],
-        spans: &'a mut [(usize, usize); ORDINARY_ARGUMENTS],
-    ) -> Option<(&'a [(usize, usize)], usize)> {
+        spans: &'a mut [(u16, u16); ORDINARY_ARGUMENTS],
+    ) -> Option<(&'a [(u16, u16)], usize)> {
         let (b'*', count, mut at) = short_header(buffer)? else {
             return None;
         };
@@ -246,7 +250,7 @@ impl Decoder {
             if length > max_bulk || at > buffer.len() {
                 return None;
             }
-            *span = (begin, end);
+            *span = (begin.try_into().ok()?, end.try_into().ok()?);
         }
         Some((spans, at))
     }

@@ -100,7 +100,10 @@ fn header(mark: u8, count: usize, out: &mut BytesMut) {
     };
     bytes[len] = b'\r';
     bytes[len + 1] = b'\n';
-    out.extend_from_slice(&bytes[..len + 2]);
+    // A copy of fixed size needs no call to memcpy.
+    let end = out.len() + len + 2;
+    out.extend_from_slice(&bytes);
+    out.truncate(end);
 }
 
 fn bulk(bytes: &[u8], out: &mut BytesMut) {

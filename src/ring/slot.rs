@@ -80,6 +80,14 @@ impl Token {
 /// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
 /// and the next `}`, or the whole key if that tag is missing or empty.
 pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
+    // Most keys are short and have no tag. Two overlapping blocks show that faster than a call to memchr.
+    let has_brace = |block: &[u8; 16]| block.iter().fold(false, |has, byte| has | (*byte == b'{'));
+    if let (..=32, Some(first), Some(last)) = (key.len(), key.first_chunk(), key.last_chunk())
+        && !has_brace(first)
+        && !has_brace(last)
+    {
+        return key;
+    }
     let tag = memchr(b'{', key).and_then(|open| {
         let rest = key.get(open + 1..)?;
         rest.get(..memchr(b'}', rest)?)
