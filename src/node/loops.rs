@@ -26,6 +26,7 @@ const RECLAIM_PAUSES: (Duration, Duration) =
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
 const TURNS_TO_CHECKPOINT: u32 = 240;
+const WARM_UP_RETRY: Duration = Duration::from_secs(1);
 /// Purge iterations between two attempts to collect range tombstones.
 const TURNS_TO_FORGET: u32 = 10;
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
@@ -243,12 +244,16 @@ impl Chores {
 
     /// Loads the regions that started from a checkpoint into memory, and then ends.
     pub(super) async fn warm_up_loop(self: Arc<Self>) {
-        while !self.core.is_stopping() && self.core.replica().row_cache().is_cold() {
+        while !self.core.is_stopping()
+            && self.core.replica().row_cache().is_cold()
+            && self.core.replica().intake().check_sound().is_ok()
+        {
             let replica = self.core.replica().clone();
             match blocking(&*self.core.env, move || replica.checkpoints().warm_up()).await {
                 Some(Ok(_)) => {}
                 Some(Err(fault)) => {
-                    return tracing::warn!("Stopped loading keys into the cache: {fault}");
+                    tracing::debug!(%fault, "cannot load keys into the cache");
+                    sleep(WARM_UP_RETRY).await;
                 }
                 None => return,
             }

@@ -423,7 +423,8 @@ impl ApplyPath<'_> {
         if hides_all {
             state.reset_derived();
         } else {
-            self.rescan(state, region)?;
+            self.rescan(state, region)
+                .inspect_err(|_| state.is_miscounted = true)?;
         }
         Ok(())
     }

@@ -86,6 +86,8 @@ pub(crate) struct RegionState {
     /// The Merkle leaves whose rows may refer to blobs.
     pub(crate) blob_leaves: BTreeSet<usize>,
     pub(crate) checkpoint: CheckpointState,
+    /// Whether a read error interrupted a recount. The region then gets no checkpoint, so that the next start scans it.
+    pub(crate) is_miscounted: bool,
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
@@ -103,7 +105,7 @@ pub(super) enum Audited {
     TooLarge,
 }
 
-/// The keys that a [`RegionState`] covers during a reservation. Unrelated to a coordinator's fence.
+/// The keys that a [`RegionState`] covers during a reservation.
 #[derive(Debug)]
 pub(super) enum ReservedKeys {
     /// Only the reserved keys.
@@ -340,6 +342,7 @@ impl RegionState {
             has_pages: self.has_pages,
             blob_leaves: BTreeSet::new(),
             checkpoint: self.checkpoint,
+            is_miscounted: false,
             effort: Effort::default(),
             fence: None,
             audited: Audited::Never,
@@ -473,7 +476,7 @@ impl RegionState {
         out.into()
     }
 
-    /// Decodes a stored region record. The startup scan rebuilds the counts and Merkle tree.
+    /// Decodes a stored region record. A checkpoint or a scan then supplies the counts and Merkle tree.
     pub(crate) fn of_record(raw: Bytes) -> Decoded<RegionState> {
         let mut reader = Reader::new(raw);
         let format = reader.u8()?;

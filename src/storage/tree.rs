@@ -4,7 +4,7 @@
 //! hashes, so adding and removing a row are the same operation and order does not matter. The caller computes 128-bit row hashes
 //! keyed with a cluster secret, so clients cannot choose rows that cancel out.
 //!
-//! Trees are kept in memory and rebuilt by scanning the rows. Each takes at most 17 KiB, and an empty one allocates nothing.
+//! Trees are kept in memory and restored from checkpoints. Each takes at most 17 KiB, and an empty one allocates nothing.
 //!
 //! A row's hash covers its key and dots, not its payload: the payload of a dot never changes, and the engine checksums
 //! its own blocks.

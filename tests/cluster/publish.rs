@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::cluster_mode::{cluster_of, modes};
 use super::process::{Cluster, TIMEOUT};
-use super::wire::{Value, Wire};
+use super::wire::{Value, Wire, request};
 
 fn words(value: &Value) -> Vec<String> {
     value.items().iter().map(Value::text).collect()
@@ -158,4 +158,27 @@ fn a_slow_subscriber_is_disconnected_without_affecting_other_subscribers() {
         assert!(began.elapsed() < TIMEOUT, "it is still there");
     }
     cluster.nodes[1].wait_until_it_says("closed for overcoming of output buffer limits");
+}
+
+#[test]
+fn subscribers_of_one_node_receive_concurrent_messages_in_the_same_order() {
+    const EACH: usize = 4_000;
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let mut subscribers = listeners(vec![node.port; 4], "SUBSCRIBE news");
+    std::thread::scope(|threads| {
+        for publisher in 0..3 {
+            let messages: Vec<_> = (0..EACH)
+                .map(|n| request(&["PUBLISH", "news", &format!("{publisher}:{n}")]))
+                .collect();
+            threads.spawn(move || node.wire().pipeline(&messages));
+        }
+    });
+    let received = |wire: &mut Wire| {
+        (0..3 * EACH)
+            .map(|_| wire.read().unwrap())
+            .collect::<Vec<_>>()
+    };
+    let orders: Vec<_> = subscribers.iter_mut().map(received).collect();
+    assert!(orders.iter().all(|order| *order == orders[0]));
 }

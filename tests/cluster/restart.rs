@@ -3,7 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, TIMEOUT};
+use super::damage::tool;
+use super::process::{Cluster, Node, TIMEOUT, eventually};
 use super::wire::{Value, Wire, request};
 
 /// How a node is stopped: with SIGTERM or SIGKILL.
@@ -348,4 +349,53 @@ fn a_node_delivers_its_hints_to_live_owners_before_it_shuts_down() {
     [second, third].into_iter().for_each(Node::kill);
     first.serve();
     assert_eq!(kept(first), 0);
+}
+
+#[test]
+fn a_killed_node_restores_counts_deadlines_and_blobs_from_its_checkpoints() {
+    let mut cluster = Cluster::of(1, &["--partitions", "2"]);
+    let (node, blob) = (&mut cluster.nodes[0], "b".repeat(4_300_000));
+    let run = |node: &Node, line: &str, count: usize| {
+        let one = |n: usize| {
+            request(
+                &line
+                    .replace('#', &n.to_string())
+                    .split(' ')
+                    .collect::<Vec<_>>(),
+            )
+        };
+        let replies = node
+            .wire()
+            .pipeline(&(0..count).map(one).collect::<Vec<_>>());
+        assert!(!replies.iter().any(Value::is_error), "{line}");
+    };
+    run(node, "SET s# v EX 3600", 5_000);
+    run(node, "HSET h# a 1 b 2", 500);
+    node.wire().call(&["SET", "early", &blob]);
+    // An orderly stop writes the checkpoints. The later changes are only in notes.
+    node.terminate();
+    node.serve();
+    run(node, "DEL h#", 100);
+    run(node, "ZADD z # m#", 3_000);
+    node.wire().call(&["SET", "late", &blob]);
+    run(node, "PEXPIRE s# 1500", 1_000);
+    node.kill();
+    let mut wire = node.serve().wire();
+    eventually("1,000 keys expire", || {
+        wire.say("INFO keyspace")
+            .text()
+            .contains("keys=4403,expires=4000")
+    });
+    let (is_done, output) = tool(node, &["scrub"]);
+    assert!(is_done, "{output}");
+    assert!(
+        !node.log().contains("does not match its rows"),
+        "{}",
+        node.log()
+    );
+    assert!(
+        ["early", "late"]
+            .iter()
+            .all(|key| wire.call(&["GET", key]).text() == blob)
+    );
 }

@@ -8,7 +8,7 @@
 //! A write updates the entry in place. `maxmemory` bounds all shards together, so one collection may fill the cache. A head row
 //! cannot be evicted until it is committed. Elements can, because a miss finds them among the [pending rows](super::pending).
 //!
-//! The startup scan loads the head rows. A shard that has never evicted one is *complete*: a key that it lacks does not exist, so
+//! Head rows are loaded at startup. After that, a shard that never evicted one is *complete*: a key that it lacks does not exist, so
 //! neither reading an absent key nor writing a new one reads the store.
 //!
 //! Entries are identified by 96 bits of a keyed hash, not by the key, because the memory stalls of comparing keys would be half

@@ -28,7 +28,7 @@ use super::cache::row_cache::decode;
 use super::read::row_bounds;
 use super::reclaim::expiry_index::end_of;
 use super::region::{RegionState, tokens_of_leaf};
-use super::{Intake, Replica};
+use super::{Intake, Replica, ReplicaOpenError};
 use crate::base::codec::{DecodeError, Reader};
 use crate::base::id::Region;
 use crate::causality::Cell;
@@ -120,6 +120,7 @@ impl Checkpoints<'_> {
             // Only a scan finds the oversized rows of format 2, so their migration must finish first.
             CheckpointState::Absent => {
                 state.clear.is_none()
+                    && !state.is_miscounted
                     && state.tally().keys + state.size.stored_elements() >= self.least_rows()
                     && replica.overgrown.is_empty()
             }
@@ -157,7 +158,7 @@ impl Checkpoints<'_> {
     pub(super) fn restore(
         &self,
         mut notes: BTreeMap<Region, DerivedState>,
-    ) -> Result<Vec<[Bytes; 2]>, Fault> {
+    ) -> Result<Vec<[Bytes; 2]>, ReplicaOpenError> {
         let replica = self.replica;
         let mut restored = Vec::new();
         for region in replica.regions.all() {
@@ -165,11 +166,13 @@ impl Checkpoints<'_> {
                 continue;
             };
             let damaged = |error: DecodeError| {
-                Fault::Store(format!("cannot read the checkpoint of {region}: {error}"))
+                ReplicaOpenError::Damaged(format!(
+                    "cannot read the checkpoint of {region}: {error}"
+                ))
             };
             let mut reader = Reader::new(record);
             if reader.u64().map_err(damaged)? != self.fingerprint() {
-                replica.intake.submit([removal(region)], &[])?;
+                replica.committer.submit([removal(region)], &[])?;
                 continue;
             }
             let (mut derived, checkpoint) = match notes.remove(&region) {
@@ -196,7 +199,7 @@ impl Checkpoints<'_> {
     }
 
     /// Reads the leaves that refer to blobs. Startup deletes every blob that is not counted here or by the scan.
-    fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
+    fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), ReplicaOpenError> {
         for leaf in std::mem::take(&mut state.blob_leaves) {
             let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
             for row in self.rows([first, end].map(|token| RowKey::bound(region.db, token))) {
@@ -218,9 +221,14 @@ impl Checkpoints<'_> {
             self.replica.row_cache.set_cold(false);
             return Ok(false);
         };
-        match self.warm_rows(*region, from)? {
-            Some(next) => *from = next,
-            None => _ = cold.pop(),
+        match self.warm_rows(*region, from) {
+            Ok(Some(next)) => *from = next,
+            Ok(None) => _ = cold.pop(),
+            Err(fault) => {
+                // An unreadable region must not block the others.
+                cold.rotate_right(1);
+                return Err(fault);
+            }
         }
         Ok(true)
     }

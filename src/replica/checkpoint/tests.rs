@@ -142,6 +142,14 @@ fn a_start_reads_no_rows_and_the_scrub_corrects_a_wrong_checkpoint() {
 #[test]
 fn keys_expire_before_the_warm_up() {
     let replica = open(&ten_keys(), 2);
+    assert_eq!(
+        replica
+            .reader()
+            .keys_expiring(REGION, 103..107)
+            .unwrap()
+            .len(),
+        4
+    );
     let mut expired = std::collections::BTreeSet::new();
     for _ in 0..10 {
         for found in replica.reclaimer().expired(REGION, 107, 100).unwrap() {

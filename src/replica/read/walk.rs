@@ -13,7 +13,8 @@ use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::{decode, without_hidden};
 use crate::replica::read::row_bounds;
-use crate::replica::region::span;
+use crate::replica::reclaim::expiry_index::end_of;
+use crate::replica::region::{span, tokens_of_leaf};
 use crate::ring::slot::Token;
 use crate::storage::Space;
 
@@ -52,26 +53,33 @@ impl RowReader<'_> {
         Ok((keys, next))
     }
 
-    /// Returns the keys whose earliest deadline is within `period`. Finds only keys whose expiry index entry is in memory.
+    /// Returns the keys whose earliest deadline is within `period`. Misses deadlines that were spilled to save memory.
     /// Blocks.
     pub(crate) fn keys_expiring(
         &self,
         region: Region,
         period: Range<u64>,
     ) -> Result<Vec<Bytes>, Fault> {
-        let tokens = self
-            .regions
-            .existing(region)
-            .map(|state| state.expiry_index.within(period));
-        let mut keys = Vec::new();
-        let Some(tokens) = tokens.filter(|it| !it.is_empty()) else {
-            return Ok(keys);
-        };
-        // The scan reads only committed rows.
-        self.committer.commit_pending();
-        for token in tokens {
-            self.walk(region, token.raw(), token.raw() + 1, |_, key, _| {
-                keys.push(key);
+        let (mut spans, mut keys) = (Vec::new(), Vec::new());
+        if let Some(state) = self.regions.existing(region) {
+            let tokens = state.expiry_index.within(period.clone()).into_iter();
+            spans.extend(tokens.map(|token| (token.raw(), token.raw() + 1)));
+            if self.row_cache.is_cold() {
+                let leaves = state.expiry_index.due_leaves(period.end).into_iter();
+                spans.extend(
+                    leaves.map(|leaf| tokens_of_leaf(self.partitions, region.partition, leaf)),
+                );
+            }
+        }
+        if !spans.is_empty() {
+            // The scan reads only committed rows.
+            self.committer.commit_pending();
+        }
+        for (from, to) in spans {
+            self.walk(region, from, to, |_, key, cell| {
+                if to == from + 1 || end_of(cell).is_some_and(|end| period.contains(&end)) {
+                    keys.push(key);
+                }
                 ControlFlow::Continue(())
             })?;
         }
