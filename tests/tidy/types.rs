@@ -30,7 +30,6 @@ const BELOW_COORDINATOR: &[&str] = &[
     "pubsub/",
     "read.rs",
     "repair/sync",
-    "report.rs",
     "scripts/watched.rs",
     "shared.rs",
     "tracking/",

@@ -16,11 +16,10 @@ use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::{Cell, Dot, Known, RowAnswer, RowChange};
-use crate::model::{Fault, KeySet, RowKey, RowSource};
+use crate::model::{Fault, KeySet, RowSource};
 use crate::replica::Intake;
 use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
 use crate::replica::read::row_bounds;
-use crate::replica::region::leaf_of;
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
 
