@@ -9,10 +9,10 @@
 //! Scripts and transactions also fall back if a 0.2.0 node is a member, or if they call a command such as `KEYS`: see
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
 
-mod anew;
 pub(crate) mod element_export;
 mod intersection;
 mod lists;
+mod restore_keys;
 mod set_all;
 mod sort;
 mod split;
