@@ -411,15 +411,9 @@ impl Fallback<'_> {
         let out = operation.of(&texts);
         let len = out.len();
         let name = if out.is_empty() { "DEL" } else { "SET" };
-        let head = [Bytes::from_static(name.as_bytes()), target].into_iter();
-        let args = arguments(head.chain((len > 0).then(|| Bytes::from(out))));
-        let done = self
-            .try_run(Task {
-                spec: known(name)?,
-                args,
-                ..self.task.clone()
-            })
-            .await?;
+        let value = (len > 0).then(|| Bytes::from(out));
+        let args = [target].into_iter().chain(value).collect();
+        let done = self.run_as(name, args).await?;
         Ok(Finished::done(Reply::Int(len as i64), done.wrote))
     }
 
@@ -543,6 +537,19 @@ impl Fallback<'_> {
                 "the key exists under its new name and may still exist under the old name",
             )
         })
+    }
+
+    /// Runs another command with this task's context. The name changes together with the spec, because a peer looks up a
+    /// forwarded command by its name.
+    async fn run_as(
+        self,
+        name: &'static str,
+        args: Vec<Bytes>,
+    ) -> Result<Finished, Finished> {
+        let mut task = self.task.clone();
+        task.spec = known(name)?;
+        task.args = arguments([name.into()].into_iter().chain(args));
+        self.try_run(task).await
     }
 
     /// Runs an ordinary command at its key's coordinator.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Fallback, known};
+use super::Fallback;
 use crate::causality::expiry::Deadline;
 use crate::commands::string::SetAll;
 use crate::model::Ttl;
-use crate::replication::{Finished, Task, Wrote};
+use crate::replication::{Finished, Wrote};
 use crate::resp::Reply;
 
 impl Fallback<'_> {
@@ -19,13 +19,8 @@ impl Fallback<'_> {
                 return Ok(Reply::Int(0).into());
             }
         }
-        let set = known("MSET")?;
-        let done = self
-            .try_run(Task {
-                spec: set,
-                ..self.task.clone()
-            })
-            .await?;
+        let pairs = self.task.args.iter().skip(1).cloned().collect();
+        let done = self.run_as("MSET", pairs).await?;
         Ok(Finished::done(Reply::Int(1), done.wrote))
     }
 
