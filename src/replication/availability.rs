@@ -130,12 +130,12 @@ impl Coordinator {
         };
         let votes = |node: NodeId| health(node).votes;
         let stores = |node: NodeId| votes(node) && health(node).room != DiskRoom::Full;
-        let has_room = |node: NodeId| health(node).room == DiskRoom::Enough;
+        let has_space = |node: NodeId| health(node).room == DiskRoom::Enough;
         let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
         // A step waits for a reachable majority of owners instead of using stand-ins, even if those owners cannot store anything.
         let is_stuck =
             is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
-        if is_stuck || !is_read && !has_room(coordinator) {
+        if is_stuck || !is_read && !has_space(coordinator) {
             return Service::Refused;
         }
         let helps = |node: &NodeId| stores(*node) || is_read && votes(*node);
@@ -159,7 +159,7 @@ impl Coordinator {
             if let Some(mut may_fail) = spare(view, up(), of_owners) {
                 if !is_read {
                     may_fail =
-                        may_fail.min(up().filter(|it| has_room(*it)).count().saturating_sub(1));
+                        may_fail.min(up().filter(|it| has_space(*it)).count().saturating_sub(1));
                 }
                 return Service::ByOwners { may_fail };
             }

@@ -26,7 +26,7 @@ impl Entered {
         view: &ClusterView,
         args: &[Bytes],
     ) -> Result<Entered, Finished> {
-        // What is larger counts against the memory in flight, and must not leave small commands without room here.
+        // A larger command counts against the memory in flight, and must leave capacity here for small commands.
         let bytes: usize = args.iter().map(Bytes::len).sum();
         let share = load.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
             metrics::OVERLOADS.increment();

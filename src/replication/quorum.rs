@@ -36,6 +36,12 @@ pub struct Need {
 }
 
 impl Need {
+    /// Returns whether these replicas form a quorum of both the current and the pending owners.
+    pub(super) fn is_met_by(self, owners: [usize; 2], slots: &[ReplicaSlot]) -> bool {
+        let have = |side| slots.iter().filter(move |it| it.counts(side, self.strict));
+        self.is_met(owners, |side| have(side).count())
+    }
+
     /// A quorum that can never be met.
     pub(crate) const MORE: Need = Need {
         replicas: usize::MAX,

@@ -54,7 +54,7 @@ const LEVELLED: u64 = 16_384;
 const KEEPS_CHANGING: &str = "other nodes keep changing this key";
 
 /// A command that changes nothing.
-type ReadCommand = fn(&Call, &mut View) -> Answer;
+pub(super) type ReadCommand = fn(&Call, &mut View) -> Answer;
 
 /// One peer's results for the queried rows; `None` if the peer failed or does not vote.
 type PeerAnswers = (NodeId, Option<Vec<Answered>>);

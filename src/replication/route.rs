@@ -7,10 +7,11 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::shared::Onwards;
 use super::step::locks::{Guard, Mode};
 use super::step::{entry, leftovers, resend};
 use super::trace::{self, Step};
-use super::{Coordinator, CoordinatorCore, Finished, MANY_ARGUMENTS, Started, Task};
+use super::{Coordinator, Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
@@ -23,10 +24,6 @@ use crate::metrics;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::load::Entered;
 use crate::resp::Reply;
-
-/// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
-/// loop when two nodes consider each other the coordinator.
-pub(crate) const MAX_HOPS: u8 = 2;
 
 /// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
 const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
@@ -405,39 +402,6 @@ impl Coordinator {
     }
 }
 
-impl CoordinatorCore {
-    /// Decides whether a command runs locally or is forwarded.
-    pub(super) fn onwards(&self, region: Region, task: &Task) -> Onwards {
-        self.onwards_in(&self.view.load(), region, task)
-    }
-
-    fn onwards_in(&self, view: &ClusterView, region: Region, task: &Task) -> Onwards {
-        let Some(coordinator) = view.coordinator(region.partition) else {
-            return Onwards::Nowhere("no replica of this key is reachable");
-        };
-        if coordinator == view.me {
-            return Onwards::Here;
-        }
-        // The sender may have a stale view or no connection to the coordinator, so forward again if the coordinator is ready.
-        let ready = view
-            .nodes
-            .get(&coordinator)
-            .is_some_and(|node| node.health.ready || node.via.is_some());
-        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
-            return Onwards::Elsewhere;
-        }
-        if view
-            .replica_slots(region)
-            .iter()
-            .any(|replica_slot| replica_slot.node == view.me)
-        {
-            Onwards::Here
-        } else {
-            Onwards::Nowhere("this node holds no replica of this key")
-        }
-    }
-}
-
 /// The only access that an unfenced write has to its coordinator, for when it cannot be evaluated at once.
 pub(super) struct Router(Arc<Coordinator>);
 
@@ -463,15 +427,6 @@ impl Router {
             .await;
         Some(guard)
     }
-}
-
-/// The routing decision for a command.
-pub(super) enum Onwards {
-    Here,
-    /// Forward the command to its coordinator.
-    Elsewhere,
-    /// Refuse the command with this reason.
-    Nowhere(&'static str),
 }
 
 /// The region of each key of a command.

@@ -1,5 +1,6 @@
 //! What all parts of the coordinator share: environment, replica, view, quorums and timeouts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::large::{Progress, ProgressGuard};
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::tracking::Tracking;
-use super::{Finished, Started};
+use super::{Finished, Started, Task};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health};
@@ -27,7 +28,12 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::env::Env;
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
+use crate::resp::Reply;
 use crate::storage::{StoreError, Ticket};
+
+/// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
+/// loop when two nodes consider each other the coordinator.
+pub(crate) const MAX_HOPS: u8 = 2;
 
 /// The throughput assumed of the slowest supported network and disk: 10 MB a second.
 const LEAST_BYTES_PER_MICRO: u64 = 10;
@@ -291,4 +297,94 @@ impl CoordinatorCore {
         let committer = self.replica.committer();
         committer.wait(committer.last()).await
     }
+
+    /// Decides whether a command runs locally or is forwarded.
+    pub(super) fn onwards(&self, region: Region, task: &Task) -> Onwards {
+        self.onwards_in(&self.view.load(), region, task)
+    }
+
+    pub(super) fn onwards_in(&self, view: &ClusterView, region: Region, task: &Task) -> Onwards {
+        let Some(coordinator) = view.coordinator(region.partition) else {
+            return Onwards::Nowhere("no replica of this key is reachable");
+        };
+        if coordinator == view.me {
+            return Onwards::Here;
+        }
+        // The sender may have a stale view or no connection to the coordinator, so forward again if the coordinator is ready.
+        let ready = view
+            .nodes
+            .get(&coordinator)
+            .is_some_and(|node| node.health.ready || node.via.is_some());
+        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
+            return Onwards::Elsewhere;
+        }
+        if view
+            .replica_slots(region)
+            .iter()
+            .any(|replica_slot| replica_slot.node == view.me)
+        {
+            Onwards::Here
+        } else {
+            Onwards::Nowhere("this node holds no replica of this key")
+        }
+    }
+
+    /// Returns a node's name, or its id if the name is unknown.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        match self.view.load().nodes.get(&node) {
+            Some(standing) => standing.member.name.clone(),
+            None => node.to_string(),
+        }
+    }
+
+    /// Wraps a reply in the map of `DYNAMO WITH REPORT`, which lists the replicas that stored the write or served the read.
+    /// Errors are returned unchanged.
+    pub(super) fn reported(
+        &self,
+        finished: Finished,
+        region: Region,
+        needed: usize,
+        answered: impl IntoIterator<Item = NodeId>,
+    ) -> Finished {
+        if finished.reply.is_error() {
+            return finished;
+        }
+        let view = self.view.load();
+        let mut owners = Vec::new();
+        let mut stand_ins = Vec::new();
+        let mut zones = BTreeSet::new();
+        for node in answered {
+            let member = view.nodes.get(&node).map(|standing| &standing.member);
+            zones.extend(member.map(|member| member.zone.clone()));
+            let name = self.name_of(node);
+            if view.ring.owners_of(region).contains(&node) {
+                &mut owners
+            } else {
+                &mut stand_ins
+            }
+            .push(name);
+        }
+        let names = |names: Vec<String>| Reply::array(names.into_iter().map(Reply::bulk));
+        let reply = Reply::map([
+            ("reply", finished.reply),
+            ("needed", Reply::Int(needed as i64)),
+            (
+                "answered",
+                Reply::Int((owners.len() + stand_ins.len()) as i64),
+            ),
+            ("owners", names(owners)),
+            ("stand-ins", names(stand_ins)),
+            ("zones", names(zones.into_iter().collect())),
+        ]);
+        Finished { reply, ..finished }
+    }
+}
+
+/// The routing decision for a command.
+pub(super) enum Onwards {
+    Here,
+    /// Forward the command to its coordinator.
+    Elsewhere,
+    /// Refuse the command with this reason.
+    Nowhere(&'static str),
 }

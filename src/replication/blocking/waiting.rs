@@ -340,14 +340,9 @@ impl Waiters {
     fn are_right(&self, places: &Places) -> bool {
         let view = self.core.view.load();
         places.0.iter().all(|place| {
-            let regions = place
-                .awaited
-                .keys
-                .iter()
-                .map(|key| self.core.region_of(place.awaited.db, key));
-            regions
-                .into_iter()
-                .all(|region| self.queue_of(&view, region) == place.node)
+            let Awaited { db, keys, .. } = &place.awaited;
+            let mut regions = keys.iter().map(|key| self.core.region_of(*db, key));
+            regions.all(|region| self.queue_of(&view, region) == place.node)
         })
     }
 
@@ -523,16 +518,11 @@ pub async fn wait<E>(
                 }
             };
             let Some((place, key)) = turn else { break };
-            let call = task.call();
-            let args = key.map_or_else(|| task.args.clone(), |key| (waits.alone)(&call, key));
-            tried = try_command(
-                current(),
-                Task {
-                    args,
-                    ..task.clone()
-                },
-            )
-            .await;
+            let mut woken = task.clone();
+            if let Some(key) = key {
+                woken.args = (waits.alone)(&task.call(), key);
+            }
+            tried = try_command(current(), woken).await;
             if matches!(tried, Tried::Nothing) {
                 places.0[place].wait();
                 pause = REQUEUE_BACKOFF.0;

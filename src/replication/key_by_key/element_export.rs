@@ -15,71 +15,33 @@ use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
 use crate::model::key_reader::ExportedElement;
 use crate::model::{Draft, Image, KeyReader, View};
+use crate::replication::read::ReadCommand;
 use crate::replication::scripts::{script, transaction};
-use crate::replication::{evict, migrate};
+use crate::replication::{WriteCommand, evict, migrate};
 use crate::resp::Reply;
 
 static INTERNAL: [Spec; 8] = [
-    Spec::new(".DUMP", "key", Group::Dynamo, Handler::Read(migrate::dump))
-        .arity(2)
-        .keys(Keys::FIRST),
-    Spec::new(
-        ".DELIF",
-        "key fingerprint",
-        Group::Dynamo,
-        Handler::Write(migrate::delete_if),
-    )
-    .arity(3)
-    .events(Events::Inner)
-    .keys(Keys::FIRST),
-    Spec::new(".IMAGE", "key", Group::Dynamo, Handler::Read(image))
-        .arity(2)
-        .keys(Keys::FIRST),
-    Spec::new(
-        ".PARCELS",
-        "key from",
-        Group::Dynamo,
-        Handler::Read(exported_elements),
-    )
-    .arity(3)
-    .keys(Keys::FIRST),
-    Spec::new(
-        ".PUT",
-        "key nx [value deadline ...]",
-        Group::Dynamo,
-        Handler::Write(put),
-    )
-    .arity(-3)
-    .events(Events::Inner)
-    .keys(Keys::FIRST),
-    Spec::new(
-        ".FILL",
-        "key over deadline text [parcel ...]",
-        Group::Dynamo,
-        Handler::Write(fill),
-    )
-    .arity(-5)
-    .events(Events::StoringInner)
-    .keys(Keys::FIRST),
-    Spec::new(
-        ".PFMERGE",
-        "key value",
-        Group::Dynamo,
-        Handler::Write(hyperloglog::merge_given),
-    )
-    .arity(3)
-    .events(Events::Inner)
-    .keys(Keys::FIRST),
-    Spec::new(
-        ".REMOVE",
-        "key context",
-        Group::Dynamo,
-        Handler::Write(remove),
-    )
-    .arity(3)
-    .events(Events::Inner)
-    .keys(Keys::FIRST),
+    read(".DUMP", "key", migrate::dump).arity(2),
+    write(".DELIF", "key fingerprint", migrate::delete_if).arity(3),
+    read(".IMAGE", "key", image).arity(2),
+    read(".PARCELS", "key from", exported_elements).arity(3),
+    write(".PUT", "key nx [value deadline ...]", put).arity(-3),
+    write(".FILL", "key over deadline text [parcel ...]", fill)
+        .arity(-5)
+        .events(Events::StoringInner),
+    write(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
+    write(".REMOVE", "key context", remove).arity(3),
 ];
+
+const fn read(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
+    Spec::new(name, syntax, Group::Dynamo, Handler::Read(run)).keys(Keys::FIRST)
+}
+
+const fn write(name: &'static str, syntax: &'static str, run: WriteCommand) -> Spec {
+    Spec::new(name, syntax, Group::Dynamo, Handler::Write(run))
+        .events(Events::Inner)
+        .keys(Keys::FIRST)
+}
 
 /// Looks up an internal command by name.
 pub(crate) fn internal(name: &[u8]) -> Option<&'static Spec> {
@@ -139,11 +101,7 @@ pub(crate) fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     while let (Some(Reply::Bulk(data)), Some(Reply::Int(deadline))) = (parts.next(), parts.next()) {
         values.push((data, deadline_of(deadline)));
     }
-    let mut values = values.into_iter();
-    let image = values.next().map(|winner| Image {
-        winner,
-        siblings: values.collect(),
-    });
+    let image = image_of(values);
     Some(KeyOutline {
         context,
         image,
@@ -173,7 +131,7 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     if call.arg(2) == "1" && draft.exists(key)? {
         return Ok(Reply::Int(0));
     }
-    let mut values = call
+    let values = call
         .args
         .get(3..)
         .unwrap_or_default()
@@ -182,14 +140,8 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
             let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
             (pair[0].clone(), Deadline::from(deadline))
         });
-    match values.next() {
-        Some(winner) => draft.put_image(
-            key,
-            &Image {
-                winner,
-                siblings: values.collect(),
-            },
-        )?,
+    match image_of(values) {
+        Some(image) => draft.put_image(key, &image)?,
         None => drop(draft.remove(key)?),
     }
     Ok(Reply::Int(1))
@@ -202,16 +154,8 @@ fn fill(call: &Call, draft: &mut Draft) -> Answer {
     if call.arg(2) == "1" {
         draft.remove(key)?;
     }
-    let exported_elements: Vec<ExportedElement> = call
-        .args
-        .get(5..)
-        .unwrap_or_default()
-        .iter()
-        .filter_map(|raw| decode(raw).ok())
-        .collect();
-    if exported_elements.len() + 5 != call.args.len() {
-        return Err(SYNTAX.into());
-    }
+    let decoded = call.args.get(5..).ok_or(SYNTAX)?.iter().map(decode);
+    let exported_elements: Vec<_> = decoded.collect::<Decoded<_>>().map_err(|_| SYNTAX)?;
     if let Some(kind) = exported_elements
         .first()
         .and_then(|exported| exported.tag.kind())
@@ -268,16 +212,8 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
         })
         .collect::<Decoded<_>>()?;
     reader.finish()?;
-    let mut values = values.into_iter();
-    let winner = values.next().ok_or(Unknown("parcel"))?;
-    Ok(ExportedElement {
-        tag,
-        name,
-        image: Image {
-            winner,
-            siblings: values.collect(),
-        },
-    })
+    let image = image_of(values).ok_or(Unknown("parcel"))?;
+    Ok(ExportedElement { tag, name, image })
 }
 
 /// Formats an expiry time as a command argument; -1 means no expiry.
@@ -298,6 +234,13 @@ fn number(deadline: Deadline) -> Reply {
 
 fn deadline_of(ms: i64) -> Deadline {
     Deadline::from(u64::try_from(ms).ok())
+}
+
+/// Builds an image from its values, winner first; `None` if there are none.
+fn image_of(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<Image> {
+    let mut values = values.into_iter();
+    let (winner, siblings) = (values.next()?, values.collect());
+    Some(Image { winner, siblings })
 }
 
 #[cfg(test)]

@@ -541,11 +541,7 @@ impl Fallback<'_> {
 
     /// Runs another command with this task's context. The name changes together with the spec, because a peer looks up a
     /// forwarded command by its name.
-    async fn run_as(
-        self,
-        name: &'static str,
-        args: Vec<Bytes>,
-    ) -> Result<Finished, Finished> {
+    async fn run_as(self, name: &'static str, args: Vec<Bytes>) -> Result<Finished, Finished> {
         let mut task = self.task.clone();
         task.spec = known(name)?;
         task.args = arguments([name.into()].into_iter().chain(args));

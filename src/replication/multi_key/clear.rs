@@ -13,7 +13,6 @@ use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use crate::causality::Dot;
-use crate::model::Delta;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::step::flush;
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Replicator, Under};
@@ -23,13 +22,12 @@ use crate::storage::Ticket;
 
 /// A region's range tombstone that is being replicated, with the state needed to resend it.
 struct Clearing {
-    delta: Delta,
     under: Under,
     ticket: Ticket,
     fan_out: Box<FanOut>,
 }
 
-/// The [dots](Delta::dot_of_clear) of range tombstones.
+/// The [dots](crate::model::Delta::dot_of_clear) of range tombstones.
 type ClearDots = Vec<(Region, Dot)>;
 
 /// The pending response to a `Request::Clear`.
@@ -229,25 +227,22 @@ impl Clearer<'_> {
                 continue;
             }
             let under = Under::plain(term);
-            let replicate = |delta: Delta| {
-                let fan_out =
-                    self.replicator
-                        .start_fan_out(&replica_slots, delta.clone(), under, false);
-                (delta, fan_out)
+            let replicate = |delta| {
+                self.replicator
+                    .start_fan_out(&replica_slots, delta, under, false)
             };
             let issues_dot = view.holders(*region).len() > 1 && self.core.may_give_dots();
             let cleared = self.core.replica.clear(*region, issues_dot, replicate)?;
             match cleared {
-                Some((ticket, (delta, mut fan_out))) => {
+                Some((ticket, mut fan_out)) => {
                     self.replicator
                         .commit_here(&mut fan_out, &replica_slots, ticket);
                     if let Some(term) = term {
                         self.replicator
                             .doubt_if_deposed(*region, term, &mut fan_out);
                     }
-                    dots.extend(delta.dot_of_clear().map(|dot| (*region, dot)));
+                    dots.extend(fan_out.delta().dot_of_clear().map(|dot| (*region, dot)));
                     clearing.push(Clearing {
-                        delta,
                         under,
                         ticket,
                         fan_out,
@@ -277,7 +272,7 @@ impl Clearer<'_> {
         loop {
             let mut short = Vec::new();
             for mut one in clearing {
-                let region = one.delta.region;
+                let region = one.fan_out.delta().region;
                 let need = self
                     .core
                     .quorums
@@ -316,15 +311,10 @@ impl Clearer<'_> {
             sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
             tried += 1;
             for one in &mut short {
-                let replica_slots = self.core.view.load().replica_slots(one.delta.region);
-                one.fan_out = self.replicator.start_fan_out(
-                    &replica_slots,
-                    one.delta.clone(),
-                    one.under,
-                    false,
-                );
-                self.replicator
-                    .commit_here(&mut one.fan_out, &replica_slots, one.ticket);
+                let (replicator, delta) = (self.replicator, one.fan_out.delta().clone());
+                let slots = self.core.view.load().replica_slots(delta.region);
+                one.fan_out = replicator.start_fan_out(&slots, delta, one.under, false);
+                replicator.commit_here(&mut one.fan_out, &slots, one.ticket);
             }
             clearing = short;
         }

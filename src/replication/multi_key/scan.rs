@@ -15,6 +15,7 @@ use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
+use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::core::spec::ClusterCall;
@@ -85,24 +86,20 @@ impl Coordinator {
         {
             return Reply::error(DB_OUT_OF_RANGE).into();
         }
+        let scanner = self.scanner();
         let reply = match call {
             ClusterCall::Scan {
                 cursor,
                 pattern,
                 kind,
                 count,
-            } => {
-                self.scanner()
-                    .scan(scope, db, cursor, pattern, kind, count)
-                    .await
-            }
-            ClusterCall::Keys(pattern) => self.scanner().keys(scope, db, &pattern).await,
-            ClusterCall::DbSize => self
-                .scanner()
-                .across_failovers(db, || self.scanner().tally_of(scope, db))
+            } => scanner.scan(scope, db, cursor, pattern, kind, count).await,
+            ClusterCall::Keys(pattern) => scanner.keys(scope, db, &pattern).await,
+            ClusterCall::DbSize => scanner
+                .across_failovers(db, || scanner.tally_of(scope, db))
                 .await
                 .map(|tally| Reply::Int(tally.keys as i64)),
-            ClusterCall::RandomKey => self.scanner().random_key(scope, db).await,
+            ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => return self.clearer().flush(scope, which).await,
             ClusterCall::Swap(dbs) => return Box::pin(swap::run(self, &task, dbs)).await,
             // The connection's task handles these commands itself.
@@ -124,17 +121,15 @@ impl Coordinator {
             }
             ClusterCall::Listening(asked) => Ok(self.publisher.listening(&asked).await),
             ClusterCall::Scripts(asked) => return self.script_catalog().about_scripts(asked).await,
-            ClusterCall::CountInSlot(slot) => self
-                .scanner()
+            ClusterCall::CountInSlot(slot) => scanner
                 .keys_in_slot(db, slot, usize::MAX)
                 .await
                 .map(|keys| Reply::Int(keys.len() as i64)),
-            ClusterCall::KeysInSlot { slot, count } => self
-                .scanner()
+            ClusterCall::KeysInSlot { slot, count } => scanner
                 .keys_in_slot(db, slot, count)
                 .await
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
-            ClusterCall::Where(key) => Ok(self.scanner().where_is(db, &key).await),
+            ClusterCall::Where(key) => Ok(scanner.where_is(db, &key).await),
             ClusterCall::CopyTo {
                 source,
                 destination,
@@ -193,13 +188,12 @@ impl KeyScanner<'_> {
         kind: Option<Bytes>,
         count: u64,
     ) -> Result<Reply, SweepError> {
+        let reply =
+            |cursor: u64, keys| Reply::array([Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
         let of = kind.as_deref().map(Kind::named);
         if of == Some(None) {
             // An unknown `TYPE` filter matches no key.
-            return Ok(Reply::Array(vec![
-                Reply::bulk("0"),
-                Reply::Array(Vec::new()),
-            ]));
+            return Ok(reply(0, Vec::new()));
         }
         let of = of.flatten();
         let pattern = pattern.filter(|pattern| !glob::is_everything(pattern));
@@ -216,19 +210,11 @@ impl KeyScanner<'_> {
             found.extend(keys.into_iter().map(|(_, key)| key));
             from = next;
         }
-        let keys = found
-            .into_iter()
-            .filter(|key| {
-                pattern
-                    .as_ref()
-                    .is_none_or(|pattern| glob::matches(pattern, key))
-            })
-            .map(Reply::bulk);
-        let cursor = from.unwrap_or(0).to_string();
-        Ok(Reply::Array(vec![
-            Reply::bulk(cursor),
-            Reply::Array(keys.collect()),
-        ]))
+        if let Some(pattern) = pattern {
+            found.retain(|key| glob::matches(&pattern, key));
+        }
+        let keys = found.into_iter().map(Reply::bulk).collect();
+        Ok(reply(from.unwrap_or(0), keys))
     }
 
     async fn keys(self, scope: ScanScope, db: Db, pattern: &Bytes) -> Result<Reply, SweepError> {
@@ -349,20 +335,15 @@ impl KeyScanner<'_> {
         if node == self.core.view.load().me {
             return self.page_here(region, from, count, of).await;
         }
-        let call = self.core.env.call(
-            node,
-            &Request::Command(CommandRequest::Scan {
-                region,
-                from,
-                count,
-                of,
-            }),
-        );
-        match self
-            .core
-            .within(Some(region), SCAN_PAGE.of(self.core.timeout), call)
-            .await
-        {
+        let request = CommandRequest::Scan {
+            region,
+            from,
+            count,
+            of,
+        };
+        let call = self.core.env.call(node, &Request::Command(request));
+        let limit = SCAN_PAGE.of(self.core.timeout);
+        match self.core.within(Some(region), limit, call).await {
             Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
             Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
             _ => Err(SweepError::ScanUnanswered(node)),
@@ -537,10 +518,10 @@ impl KeyScanner<'_> {
         let nodes = view.ring.roles(region).map(|(node, role)| {
             let view = view.clone();
             async move {
-                let held = if role == MemberRole::Owner {
-                    self.held_at(node, region, key).await
+                let (role, held) = if role == MemberRole::Owner {
+                    ("owner", self.held_at(node, region, key).await)
                 } else {
-                    None
+                    ("stand-in", None)
                 };
                 let standing = view.nodes.get(&node);
                 let name = standing.map_or(String::new(), |standing| standing.member.name.clone());
@@ -551,22 +532,10 @@ impl KeyScanner<'_> {
                     ("name", Reply::bulk(name)),
                     ("address", Reply::bulk(addr)),
                     ("zone", Reply::bulk(zone)),
-                    (
-                        "role",
-                        Reply::bulk(if role == MemberRole::Owner {
-                            "owner"
-                        } else {
-                            "stand-in"
-                        }),
-                    ),
+                    ("role", Reply::bulk(role)),
                     ("live", Reply::Bool(view.is_live(node))),
                     ("coordinator", Reply::Bool(coordinator == Some(node))),
-                    (
-                        "holds",
-                        held.map_or(Reply::Nil, |dots| {
-                            Reply::array(dots.into_iter().map(Reply::bulk))
-                        }),
-                    ),
+                    ("holds", held.map_or(Reply::Nil, Reply::Array)),
                 ])
             }
         });
@@ -580,11 +549,12 @@ impl KeyScanner<'_> {
     }
 
     /// Dots of a key's versions at a node; none if it does not answer.
-    async fn held_at(self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<String>> {
+    async fn held_at(self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
         let row = RowKey::head(region.db, key);
+        let shown = |dot: Dot| Reply::bulk(dot.to_string());
         if node == self.core.view.load().me {
             let cell = self.core.replica.reader().cell(region, &row).ok()?;
-            return Some(cell.dots().map(|dot| dot.to_string()).collect());
+            return Some(cell.dots().map(shown).collect());
         }
         let asking = self
             .coordinator
@@ -593,6 +563,6 @@ impl KeyScanner<'_> {
         let mut held = timeout(self.core.timeout, asking).await.ok()?.ok()?;
         self.coordinator.transfers.decline(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
-        Some(versions.map(|version| version.dot.to_string()).collect())
+        Some(versions.map(|version| shown(version.dot)).collect())
     }
 }

@@ -303,19 +303,11 @@ impl Syncs {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {
             let view = self.core.view.load();
-            let kinds = self
-                .terms
-                .kinds(&view, *partition)
-                .into_iter()
-                .map(|(region, _)| region);
-            for replica_slot in kinds
-                .flat_map(|region| view.replica_slots(region).to_vec())
-                .filter(|replica_slot| replica_slot.node != view.me)
-            {
-                peers
-                    .entry(replica_slot.node)
-                    .or_default()
-                    .insert(*partition);
+            for (region, _) in self.terms.kinds(&view, *partition) {
+                let slots = view.replica_slots(region);
+                for slot in slots.iter().filter(|slot| slot.node != view.me) {
+                    peers.entry(slot.node).or_default().insert(*partition);
+                }
             }
         }
         let mut responders: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
@@ -388,13 +380,8 @@ impl Syncs {
         work: Work,
         pulled: &mut Pulled,
     ) -> Result<(), SyncError> {
-        let Response::Roots { regions, votes } = self
-            .ask_peer(
-                peer,
-                &Request::Sync(SyncRequest::Roots(partitions.to_vec())),
-            )
-            .await?
-        else {
+        let request = SyncRequest::Roots(partitions.to_vec());
+        let Response::Roots { regions, votes } = self.ask(peer, request).await? else {
             return Err(SyncError::Away);
         };
         pulled.votes &= votes;
@@ -447,14 +434,9 @@ impl Syncs {
         region: Region,
         work: Work,
     ) -> Result<Brought, SyncError> {
-        let incarnation = self.core.replica.anti_entropy().incarnation(region);
-        let theirs = match self
-            .ask_peer(peer, &Request::Sync(SyncRequest::Snapshot(region)))
-            .await?
-        {
-            Response::Snapshot(snapshot) => Arc::new(snapshot),
-            _ => return Err(SyncError::Away),
-        };
+        let local = self.core.replica.anti_entropy();
+        let incarnation = local.incarnation(region);
+        let theirs = self.snapshot_at(peer, region).await?;
         let pulling = self.core.replica.begin_pull(region, &theirs);
         let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
         self.prove((peer, region), &theirs, &pulling, &differed)
@@ -468,18 +450,11 @@ impl Syncs {
                     .map(|row| self.compare_row(peer, region, row)),
             )
             .await?;
-            let Response::Number(now) = self
-                .ask_peer(peer, &Request::Sync(SyncRequest::Incarnation(region)))
-                .await?
-            else {
+            let request = SyncRequest::Incarnation(region);
+            let Response::Number(now) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
-            match self
-                .core
-                .replica
-                .anti_entropy()
-                .join(region, &theirs, incarnation, now)?
-            {
+            match local.join(region, &theirs, incarnation, now)? {
                 Some(ticket) => break ticket,
                 None if pulling.is_doubtful() => {}
                 None => return Err(SyncError::Changed),
@@ -601,7 +576,8 @@ impl Syncs {
         theirs: &Arc<Snapshot>,
         work: Work,
     ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
-        let mine = self.core.replica.anti_entropy().branches(region);
+        let local = self.core.replica.anti_entropy();
+        let mine = local.branches(region);
         let branches: Vec<u8> = (0..theirs.branches.len())
             .filter(|at| mine.get(*at) != theirs.branches.get(*at))
             .map(|at| at as u8)
@@ -609,45 +585,28 @@ impl Syncs {
         if branches.is_empty() {
             return Ok((Brought::default(), Vec::new()));
         }
-        let hashes = match self
-            .ask_peer(
-                peer,
-                &Request::Sync(SyncRequest::Leaves {
-                    region,
-                    branches: branches.clone(),
-                }),
-            )
-            .await?
-        {
-            Response::Leaves(hashes) => hashes,
-            _ => return Err(SyncError::Away),
+        let request = SyncRequest::Leaves {
+            region,
+            branches: branches.clone(),
+        };
+        let Response::Leaves(hashes) = self.ask(peer, request).await? else {
+            return Err(SyncError::Away);
         };
         // Local rows are listed from the store, so pending commits must reach it first.
         self.core.await_stored().await.map_err(store_fault)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
-            let mine = self
-                .core
-                .replica
-                .anti_entropy()
-                .leaves(region, usize::from(*branch));
+            let mine = local.leaves(region, usize::from(*branch));
             let leaves = theirs
                 .iter()
                 .enumerate()
                 .filter(|(at, hash)| mine.get(*at).unwrap_or(&0) != *hash);
-            differing.extend(leaves.map(|(at, hash)| {
-                (
-                    (usize::from(*branch) * LEAVES_PER_BRANCH + at) as u16,
-                    *hash,
-                )
-            }));
+            let first = usize::from(*branch) * LEAVES_PER_BRANCH;
+            differing.extend(leaves.map(|(at, hash)| ((first + at) as u16, *hash)));
         }
-        let key_ranges = differing.iter().map(|(leaf, _)| {
-            self.core
-                .replica
-                .anti_entropy()
-                .key_range_of_leaf(region, *leaf)
-        });
+        let key_ranges = differing
+            .iter()
+            .map(|(leaf, _)| local.key_range_of_leaf(region, *leaf));
         let brought = self
             .merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
             .await?;
@@ -664,13 +623,7 @@ impl Syncs {
         if heads.is_empty() {
             return Ok(());
         }
-        let theirs = match self
-            .ask_peer(peer, &Request::Sync(SyncRequest::Snapshot(region)))
-            .await?
-        {
-            Response::Snapshot(snapshot) => Arc::new(snapshot),
-            _ => return Err(SyncError::Away),
-        };
+        let theirs = self.snapshot_at(peer, region).await?;
         self.core.await_stored().await.map_err(store_fault)?;
         let keys: BTreeSet<&Bytes> = heads.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
@@ -728,6 +681,17 @@ impl Syncs {
         });
         all.map(|(region, root, clock)| (region, (root, clock)))
             .collect()
+    }
+
+    async fn snapshot_at(&self, peer: NodeId, region: Region) -> Result<Arc<Snapshot>, SyncError> {
+        match self.ask(peer, SyncRequest::Snapshot(region)).await? {
+            Response::Snapshot(snapshot) => Ok(Arc::new(snapshot)),
+            _ => Err(SyncError::Away),
+        }
+    }
+
+    async fn ask(&self, peer: NodeId, request: SyncRequest) -> Result<Response, SyncError> {
+        self.ask_peer(peer, &Request::Sync(request)).await
     }
 
     /// Sends an idempotent request, and retries once if the link broke.

@@ -279,14 +279,14 @@ impl Libraries {
             AboutFunctions::Delete(name) if !known.contains_key(&name) => {
                 Err(Reply::error("ERR Library not found").into())
             }
-            AboutFunctions::Delete(name) => self
-                .change_libraries(coordinator, &[command(&[b"HDEL", LIBRARIES_KEY, &name])])
-                .await
-                .map(|()| Reply::ok()),
-            AboutFunctions::Flush => self
-                .change_libraries(coordinator, &[command(&[b"DEL", LIBRARIES_KEY])])
-                .await
-                .map(|()| Reply::ok()),
+            AboutFunctions::Delete(name) => {
+                self.change_libraries(coordinator, &[command(&[b"HDEL", LIBRARIES_KEY, &name])])
+                    .await
+            }
+            AboutFunctions::Flush => {
+                self.change_libraries(coordinator, &[command(&[b"DEL", LIBRARIES_KEY])])
+                    .await
+            }
             AboutFunctions::List { pattern, with_code } => {
                 Ok(list(&known, pattern.as_ref(), with_code))
             }
@@ -357,7 +357,7 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         commands: &[Arguments],
-    ) -> Result<(), Finished> {
+    ) -> Result<Reply, Finished> {
         let change = transaction::task(
             Db::OWN,
             OWN_QUORUM,
@@ -370,7 +370,9 @@ impl Libraries {
             Reply::Array(replies) => replies
                 .into_iter()
                 .find(Reply::is_error)
-                .map_or(Ok(()), |error| Err(Finished::done(error, done.wrote))),
+                .map_or(Ok(Reply::ok()), |error| {
+                    Err(Finished::done(error, done.wrote))
+                }),
             _ => Err(done),
         }
     }
@@ -435,9 +437,7 @@ impl Libraries {
             ]));
             known.insert(library.name.clone(), Arc::new(library));
         }
-        self.change_libraries(coordinator, &changes)
-            .await
-            .map(|()| Reply::ok())
+        self.change_libraries(coordinator, &changes).await
     }
 }
 

@@ -176,13 +176,8 @@ fn inner(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 
 /// Returns whether there are scripts among the commands of a transaction.
 pub(in crate::replication) fn has_scripts(task: &Task) -> bool {
-    is(task.spec)
-        && Parts::read(&task.args).is_some_and(|parts| {
-            parts
-                .commands
-                .iter()
-                .any(|(_, args)| script::named(args).is_some())
-        })
+    let is_script = |(_, args): &(_, &[Bytes])| script::named(args).is_some();
+    is(task.spec) && Parts::read(&task.args).is_some_and(|it| it.commands.iter().any(is_script))
 }
 
 /// Returns whether a task is or has a command that uses all keys of some databases.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 pub(crate) use super::calls::deltas_of;
 use super::calls::{self, Pending};
-use super::{participant, resend, sloppy, takeover, verdict};
+use super::{resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
@@ -99,7 +99,7 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
             runner,
             step,
             action,
-        } => participant::act(coordinator, (runner, step), action),
+        } => this.steps.participants.act(&this, (runner, step), action),
         StepRequest::Deliver {
             intent,
             regions,

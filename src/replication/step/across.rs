@@ -137,17 +137,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     let mut aborts = 0;
     loop {
         let runner = Runner::new(coordinator, task.quorum);
-        let ended = Run {
-            coordinator,
-            task,
-            home,
-            plan: &mut plan,
-            runner,
-            noted: Noted::default(),
-        }
-        .perform()
-        .await;
-        let why = match ended {
+        let why = match plan.try_once(coordinator, task, home, runner).await {
             Ok(finished) => {
                 metrics::SPANNING_STEPS.increment();
                 coordinator.steps.spanning_scripts.note(task);
@@ -183,17 +173,28 @@ pub(super) async fn run_locked(
         waits: false,
         deadline,
     };
-    let (home, noted) = (entry::home_of(coordinator, task), Noted::default());
-    Run {
-        coordinator,
-        task,
-        home,
-        plan,
-        runner,
-        noted,
+    let home = entry::home_of(coordinator, task);
+    plan.try_once(coordinator, task, home, runner).await
+}
+
+impl Plan {
+    fn try_once<'a>(
+        &'a mut self,
+        coordinator: &'a Arc<Coordinator>,
+        task: &'a Task,
+        home: Region,
+        runner: Runner<'a>,
+    ) -> impl Future<Output = Result<Finished, Ended>> {
+        Run {
+            coordinator,
+            task,
+            home,
+            plan: self,
+            runner,
+            noted: Noted::default(),
+        }
+        .perform()
     }
-    .perform()
-    .await
 }
 
 impl Run<'_> {
@@ -365,26 +366,17 @@ impl Run<'_> {
     /// Runs the task over the rows that have arrived; `None` if it needs more.
     fn evaluate(&mut self, moment: Moment) -> Result<Option<Evaluated>, Fault> {
         let (coordinator, task, _in_progress) = (self.coordinator, self.task, self.note_if_long());
-        let options = task.step_options();
         coordinator.evaluator.discard(&mut self.noted);
         self.runner.rows.rewind(self.runner.number, task.args.len());
-        let (context, offsets) = (
-            self.runner.rows.enter(
-                Region {
-                    db: task.db,
-                    ..self.home
-                },
-                moment,
-            )?,
-            self.runner.rows.digest_offsets.clone(),
-        );
+        let region = Region {
+            db: task.db,
+            ..self.home
+        };
+        let context = self.runner.rows.enter(region, moment)?;
+        let offsets = self.runner.rows.digest_offsets.clone();
         let reapable = self.runner.rows.reapable.clone();
         let draft = Draft::new(&mut self.runner.rows, coordinator.replica.sealer(), context);
-        let mut draft = draft.in_any_region(if options.one_database {
-            0
-        } else {
-            coordinator.databases
-        });
+        let mut draft = draft.in_any_region(task.reachable_databases(coordinator));
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
         let performed = round::perform(coordinator, task, &mut draft, &mut self.noted, &offset_of)
             .and_then(|answer| {
@@ -400,17 +392,15 @@ impl Run<'_> {
             draft.finish_regions()
         } else {
             drop(draft);
+            coordinator.evaluator.discard(&mut self.noted);
             BTreeMap::new()
         };
-        if performed.is_err() {
-            coordinator.evaluator.discard(&mut self.noted);
-        }
         if !self.runner.rows.missing.is_empty() {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
         // After a lost reply, the forwarding node searches the first key's region for the step, so that region needs a part.
-        let needs_home = options.attempt.is_some() && !changes.is_empty();
+        let needs_home = task.step_options().attempt.is_some() && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {
                 mark(

@@ -37,6 +37,22 @@ use crate::replication::{Coordinator, Finished, Need};
 pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
 
 impl Ballots {
+    fn open(&self, parts: Vec<Part>) -> Option<Part> {
+        let first = *parts.first()?;
+        self.0.lock().insert(first, (parts, false));
+        Some(first)
+    }
+
+    fn choose(&self, first: &Part) {
+        if let Some((_, chosen)) = self.0.lock().get_mut(first) {
+            *chosen = true;
+        }
+    }
+
+    fn close(&self, first: &Part) {
+        self.0.lock().remove(first);
+    }
+
     /// Returns whether a majority has stored a part; `None` if no open ballot contains it.
     pub(crate) fn is_chosen(&self, part: &Part) -> Option<bool> {
         let open = self.0.lock();
@@ -156,18 +172,9 @@ pub(super) async fn commit(
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
     pub(crate) fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
-        let first = parts.first().copied();
-        if let Some(first) = first {
-            coordinator
-                .steps
-                .ballots
-                .0
-                .lock()
-                .insert(first, (parts, false));
-        }
         Ballot {
             coordinator: coordinator.clone(),
-            first,
+            first: coordinator.steps.ballots.open(parts),
             proposals: Vec::new(),
             is_undecided: false,
             began: Instant::now(),
@@ -211,10 +218,8 @@ impl Ballot {
                 return Err(Failure::Unknown(why));
             }
         }
-        if let Some(first) = &self.first
-            && let Some((_, chosen)) = coordinator.steps.ballots.0.lock().get_mut(first)
-        {
-            *chosen = true;
+        if let Some(first) = &self.first {
+            coordinator.steps.ballots.choose(first);
         }
         Ok(())
     }
@@ -302,7 +307,7 @@ impl Drop for Ballot {
             });
         }
         if let Some(first) = &self.first {
-            self.coordinator.steps.ballots.0.lock().remove(first);
+            self.coordinator.steps.ballots.close(first);
         }
     }
 }
@@ -333,13 +338,8 @@ impl Proposal {
         asked.dedup();
         let (answers, me) = (FuturesUnordered::new(), view.me);
         for peer in asked.iter().copied() {
-            let answer = call(
-                coordinator,
-                peer,
-                StepRequest::Accept {
-                    intent: Intent::clone(&intent),
-                },
-            );
+            let intent = Intent::clone(&intent);
+            let answer = call(coordinator, peer, StepRequest::Accept { intent });
             answers.push(answer.map(move |answer| (peer, answer)).boxed());
         }
         answers.push(
@@ -405,19 +405,12 @@ impl Proposal {
 
     /// Sends the outcome to the owners that were asked. One that still fetches a large intent gets it later.
     fn announce(&self, coordinator: &Arc<Coordinator>, committed: bool) {
-        for peer in self
-            .asked
-            .iter()
-            .filter(|peer| !self.intent.is_large() || self.answered.contains(peer))
-        {
-            drop(call(
-                coordinator,
-                *peer,
-                StepRequest::Conclude {
-                    id: self.intent.id,
-                    committed,
-                },
-            ));
+        let id = self.intent.id;
+        for peer in &self.asked {
+            if !self.intent.is_large() || self.answered.contains(peer) {
+                let request = StepRequest::Conclude { id, committed };
+                drop(call(coordinator, *peer, request));
+            }
         }
     }
 
@@ -447,21 +440,12 @@ impl Proposal {
                     .filter(|slot| it.stored.contains(&slot.node))
                     .copied()
                     .collect();
-                need.is_met(slots.owners, |side| {
-                    have.iter()
-                        .filter(|slot| slot.counts(side, need.strict))
-                        .count()
-                }) && need.lacks_zones(&it.view, *region, &have).is_none()
+                need.is_met_by(slots.owners, &have)
+                    && need.lacks_zones(&it.view, *region, &have).is_none()
             })
         };
-        if self
-            .collect(
-                coordinator,
-                Instant::now() + STAND_IN_AFTER.of(coordinator.timeout),
-                is_met,
-            )
-            .await
-        {
+        let deadline = Instant::now() + STAND_IN_AFTER.of(coordinator.timeout);
+        if self.collect(coordinator, deadline, is_met).await {
             return Ok(None);
         }
         let copies = join_all(

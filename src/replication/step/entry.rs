@@ -30,8 +30,8 @@ use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::load::Entered;
-use crate::replication::route::Onwards;
 use crate::replication::scripts::{script, transaction};
+use crate::replication::shared::Onwards;
 use crate::replication::write::check_quorum;
 use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::ring::Token;
@@ -253,20 +253,15 @@ fn read_confirmed(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
     region: Region,
-    task: Task,
+    mut task: Task,
     term: Term,
 ) -> Started {
-    let (reading, coordinator) = (
-        coordinator.start_unfenced(view, region, task.clone()),
-        coordinator.clone(),
-    );
+    let reading = coordinator.start_unfenced(view, region, task.clone());
+    let coordinator = coordinator.clone();
     let began = Instant::now();
     Started::Later(Box::pin(async move {
         let finished = coordinator.finish(reading).await;
-        let task = Task {
-            is_followed: false,
-            ..task
-        };
+        task.is_followed = false;
         let is_confirmed = takeover::confirm(&coordinator, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
@@ -312,10 +307,8 @@ fn start_unfenced(
         return start(coordinator, view, task);
     }
     task.is_followed = false;
-    let (coordinator, deadline) = (
-        coordinator.clone(),
-        task.deadline(coordinator, Instant::now()),
-    );
+    let deadline = task.deadline(coordinator, Instant::now());
+    let coordinator = coordinator.clone();
     Started::Later(Box::pin(async move {
         let Some(guard) = lock(&coordinator, keys, mode, deadline).await else {
             return timed_out(&task, LOCKED);
@@ -513,7 +506,7 @@ type TurnEnd = Shared<oneshot::Receiver<()>>;
 #[derive(Default)]
 pub(super) struct Rerouted {
     /// The number of pipelined writes that are queued or running.
-    pub(crate) followed: AtomicUsize,
+    followed: AtomicUsize,
     /// For each key, resolves when its last rerouted write has finished.
     last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
 }
@@ -526,6 +519,15 @@ pub(super) struct Turn {
 }
 
 impl Rerouted {
+    /// Counts a pipelined write until [`Rerouted::end_followed`].
+    pub(super) fn begin_followed(&self) {
+        self.followed.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn end_followed(&self) {
+        self.followed.fetch_sub(1, Ordering::SeqCst);
+    }
+
     fn concerns(task: &Task) -> bool {
         task.hops == 0 && !task.step.as_ref().is_some_and(|it| it.has_turn)
     }

@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::entry::{self, LOCKED};
 use super::is_overdue;
 use super::locks::KeyIds;
 use crate::base::id::{Db, Region};
-use crate::base::timeouts::replication::STEP_POLL;
 use crate::cluster::ClusterView;
 use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
@@ -42,16 +41,14 @@ pub fn wait(
     start: impl FnOnce(&Arc<Coordinator>, Task) -> Started + Send + 'static,
 ) -> Started {
     task.is_followed = false;
-    let (coordinator, deadline) = (
-        coordinator.clone(),
-        task.deadline(coordinator, Instant::now()),
-    );
+    let deadline = task.deadline(coordinator, Instant::now());
+    let coordinator = coordinator.clone();
     Started::Later(Box::pin(async move {
-        while hold_up(&coordinator, &coordinator.view.load(), &task) {
-            if is_overdue(&coordinator, deadline) {
-                return entry::timed_out(&task, LOCKED);
-            }
-            sleep(STEP_POLL).await;
+        let is_blocked = || hold_up(&coordinator, &coordinator.view.load(), &task);
+        let is_late = || is_overdue(&coordinator, deadline);
+        let locks = &coordinator.steps.locks;
+        if !locks.wait_while(is_blocked, is_late).await {
+            return entry::timed_out(&task, LOCKED);
         }
         coordinator.finish(start(&coordinator, task)).await
     }))

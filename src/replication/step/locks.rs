@@ -11,10 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
 use super::round::{Job, Round};
 use crate::base::id::Region;
+use crate::base::timeouts::replication::STEP_POLL;
 use crate::model::KeySet;
 use crate::model::intent::{KeyId, Part};
 use crate::ring::partition::Partitions;
@@ -38,7 +41,9 @@ pub(super) struct Locks {
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
     /// Notified when a waiter may be able to get its locks.
-    pub(crate) changed: Notify,
+    changed: Notify,
+    /// Notified when the keys of an undecided intent may have been released.
+    doubt_ended: Notify,
 }
 
 struct Table {
@@ -112,6 +117,7 @@ impl Locks {
             table: Mutex::new(table),
             is_in_use: false.into(),
             changed: Notify::new(),
+            doubt_ended: Notify::new(),
         })
     }
 
@@ -240,6 +246,31 @@ impl Locks {
         });
         if had_doubts {
             self.changed.notify_one();
+            self.doubt_ended.notify_waiters();
+        }
+    }
+
+    /// Resolves when a waiter may be able to get its locks. Only the dispatcher may wait for this.
+    pub(super) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Waits while `is_blocked` holds, and returns false once `gives_up` does. The end of an undecided intent wakes the caller.
+    /// The timer covers `gives_up` and the end of ordinary steps, where a notification would slow down every write.
+    pub(super) async fn wait_while(
+        &self,
+        is_blocked: impl Fn() -> bool,
+        gives_up: impl Fn() -> bool,
+    ) -> bool {
+        loop {
+            let ended = self.doubt_ended.notified();
+            if !is_blocked() {
+                return true;
+            }
+            if gives_up() {
+                return false;
+            }
+            let _ = timeout(STEP_POLL, ended).await;
         }
     }
 

@@ -119,7 +119,7 @@ impl StepTables {
 
     /// Resolves when a takeover has found intents.
     pub(crate) async fn until_awaited(&self) {
-        self.fences.found_intents.notified().await;
+        self.fences.until_intents_found().await;
     }
 }
 
@@ -171,6 +171,15 @@ impl Task {
 
     pub(super) fn step_mut(&mut self) -> &mut StepState {
         self.step.get_or_insert_default()
+    }
+
+    /// Returns the number of databases that the task's draft may switch to.
+    fn reachable_databases(&self, core: &CoordinatorCore) -> u16 {
+        if self.step_options().one_database {
+            0
+        } else {
+            core.databases
+        }
     }
 
     /// Returns the deadline of a wait that starts at `began`. A forwarded command times out early enough to reply before its

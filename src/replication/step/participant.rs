@@ -60,34 +60,46 @@ struct Participant {
     pinned: Vec<Pinned>,
 }
 
-/// Passes an action to the task of its step. The runner waits for each answer, which bounds the channel.
-pub(super) fn act(coordinator: &Arc<Coordinator>, id: StepId, action: Action) -> Pending {
-    let mut all = coordinator.steps.participants.0.lock();
-    if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id) {
-        let (sender, requests) = mpsc::unbounded_channel();
-        all.insert(id, sender);
-        let participant = Participant {
-            coordinator: coordinator.clone(),
-            ballot: None,
-            guard: None,
-            place: None,
-            mode: Mode::Everything,
-            quorum: Quorum::PLAIN,
-            terms: BTreeMap::new(),
-            digests: BTreeMap::new(),
-            sloppy: Vec::new(),
-            pinned: Vec::new(),
-        };
-        coordinator
-            .env
-            .spawn(Box::pin(participant.run(id, requests)));
+impl Participants {
+    /// Passes an action to the task of its step. The runner waits for each answer, which bounds the channel.
+    pub(super) fn act(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        id: StepId,
+        action: Action,
+    ) -> Pending {
+        let mut all = self.0.lock();
+        if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
+        {
+            let (sender, requests) = mpsc::unbounded_channel();
+            all.insert(id, sender);
+            let participant = Participant {
+                coordinator: coordinator.clone(),
+                ballot: None,
+                guard: None,
+                place: None,
+                mode: Mode::Everything,
+                quorum: Quorum::PLAIN,
+                terms: BTreeMap::new(),
+                digests: BTreeMap::new(),
+                sloppy: Vec::new(),
+                pinned: Vec::new(),
+            };
+            coordinator
+                .env
+                .spawn(Box::pin(participant.run(id, requests)));
+        }
+        let (answer, answered) = oneshot::channel();
+        match all.get(&id).map(|requests| requests.send((action, answer))) {
+            Some(Ok(())) => answered
+                .map(|it| it.unwrap_or(StepResponse::Declined))
+                .boxed(),
+            _ => now(StepResponse::Declined),
+        }
     }
-    let (answer, answered) = oneshot::channel();
-    match all.get(&id).map(|requests| requests.send((action, answer))) {
-        Some(Ok(())) => answered
-            .map(|it| it.unwrap_or(StepResponse::Declined))
-            .boxed(),
-        _ => now(StepResponse::Declined),
+
+    fn remove(&self, id: StepId) {
+        self.0.lock().remove(&id);
     }
 }
 
@@ -113,7 +125,7 @@ impl Participant {
                 break;
             }
         }
-        coordinator.steps.participants.0.lock().remove(&id);
+        coordinator.steps.participants.remove(id);
         if let Some(ballot) = &mut self.ballot
             && let Some(committed) = Box::pin(ballot.await_outcome()).await
         {
@@ -375,16 +387,9 @@ impl Participant {
             }
         }
         let reading = heads.into_iter().map(move |(region, heads)| async move {
-            Ok((
-                region,
-                sloppy::merge_sloppy(
-                    coordinator,
-                    (region, &Vec::from_iter(heads)),
-                    quorum,
-                    writes,
-                )
-                .await?,
-            ))
+            let heads = Vec::from_iter(heads);
+            let merged = sloppy::merge_sloppy(coordinator, (region, &heads), quorum, writes);
+            Ok((region, merged.await?))
         });
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
     }
@@ -399,18 +404,8 @@ impl Participant {
             .terms
             .iter()
             .filter(|(region, _)| regions.contains(region));
-        let regions = terms.map(|(region, term)| {
-            Ok((
-                *region,
-                (
-                    *term,
-                    self.coordinator
-                        .replica
-                        .evaluator()
-                        .reserve_dots(*region, 0)?,
-                ),
-            ))
-        });
+        let evaluator = self.coordinator.replica.evaluator();
+        let regions = terms.map(|(&at, &term)| Ok((at, (term, evaluator.reserve_dots(at, 0)?))));
         Ok(StepResponse::Read {
             regions: regions.collect::<Result<_, Fault>>()?,
             found,
@@ -469,15 +464,8 @@ impl Participant {
         else {
             return Ok(StepResponse::Declined);
         };
-        match ballot
-            .propose(
-                intents
-                    .into_iter()
-                    .map(|intent| (intent, Vec::new()))
-                    .collect(),
-            )
-            .await
-        {
+        let undecoded = intents.into_iter().map(|it| (it, Vec::new())).collect();
+        match ballot.propose(undecoded).await {
             Err(Failure::Fault(fault)) => Err(fault.into()),
             proposed => Ok(done_if(proposed.is_ok())),
         }

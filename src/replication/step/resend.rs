@@ -70,6 +70,14 @@ impl RecentReplies {
         }
     }
 
+    /// Returns the step and reply of a committed attempt, and for how many milliseconds back no reply has been evicted.
+    fn find(&self, attempt: u64) -> (Option<(Part, Bytes)>, u64) {
+        let kept = self.state.lock();
+        let mut steps = kept.steps.iter().rev();
+        let found = steps.find_map(|(_, id, replies)| Some((*id, reply_to(replies, attempt)?)));
+        (found, kept.complete_since.elapsed().as_millis() as u64)
+    }
+
     pub(crate) fn keep(&self, intent: &Intent) {
         if intent.replies.is_empty() {
             return;
@@ -117,16 +125,11 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
     let open = intents
         .filter_map(|it| reply_to(&it.replies, attempt).map(|reply| (it.step(), reply)))
         .collect();
-    let kept = coordinator.steps.replies.state.lock();
-    let committed = kept
-        .steps
-        .iter()
-        .rev()
-        .find_map(|(_, id, replies)| Some((*id, reply_to(replies, attempt)?)));
+    let (committed, complete_ms) = coordinator.steps.replies.find(attempt);
     StepResponse::Recalled {
         committed,
         open,
-        complete_ms: kept.complete_since.elapsed().as_millis() as u64,
+        complete_ms,
     }
 }
 
@@ -143,13 +146,8 @@ pub(crate) async fn forward(
     for tried in 0u32.. {
         if task.step_options().any_keys && runs_here(coordinator, region, task, was_late) {
             task.step_mut().options.attempt = None;
-            return Box::pin(coordinator.finish(across::start(
-                coordinator,
-                region,
-                task.clone(),
-                None,
-            )))
-            .await;
+            let started = across::start(coordinator, region, task.clone(), None);
+            return Box::pin(coordinator.finish(started)).await;
         }
         let (view, sent) = (coordinator.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
@@ -336,19 +334,10 @@ async fn ask_owners(
         .collect();
     owners.sort_unstable();
     owners.dedup();
+    let attempt = attempt.number;
     let asking = |node| async move {
-        (
-            node,
-            ask(
-                coordinator,
-                node,
-                StepRequest::Recall {
-                    attempt: attempt.number,
-                },
-                deadline,
-            )
-            .await,
-        )
+        let request = StepRequest::Recall { attempt };
+        (node, ask(coordinator, node, request, deadline).await)
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
     let done = |part: Part, reply: Bytes| {
@@ -363,14 +352,12 @@ async fn ask_owners(
         .iter()
         .any(|view| !view.is_majority(region, |node| certain.contains(&node)))
     {
-        let (
-            node,
-            StepResponse::Recalled {
-                committed,
-                open,
-                complete_ms,
-            },
-        ) = answers.next().await?
+        let (node, response) = answers.next().await?;
+        let StepResponse::Recalled {
+            committed,
+            open,
+            complete_ms,
+        } = response
         else {
             continue;
         };

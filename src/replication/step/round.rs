@@ -137,11 +137,7 @@ pub(super) fn submit(
     task.is_followed &= !coordinator.waiters.is_awaited(&task);
     let is_followed = task.is_followed;
     if is_followed {
-        coordinator
-            .steps
-            .rerouted
-            .followed
-            .fetch_add(1, Ordering::SeqCst);
+        coordinator.steps.rerouted.begin_followed();
     }
     let is_internal =
         task.spec.name.starts_with('.') && !script::is(task.spec) && !transaction::is(task.spec);
@@ -233,7 +229,7 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
             Some(None) => return,
             None => {}
         }
-        let _ = timeout(STEP_POLL, locks.changed.notified()).await;
+        let _ = timeout(STEP_POLL, locks.changed()).await;
     }
 }
 
@@ -332,11 +328,7 @@ pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
 impl Job {
     fn end(self, coordinator: &Coordinator, started: Started) {
         if self.task.is_followed {
-            coordinator
-                .steps
-                .rerouted
-                .followed
-                .fetch_sub(1, Ordering::SeqCst);
+            coordinator.steps.rerouted.end_followed();
         }
         drop(self.done.send(started));
     }
@@ -435,12 +427,8 @@ impl Round {
     /// Puts the jobs that can still run here at the head of the queue, and reroutes the others.
     fn start_over(self, coordinator: &Arc<Coordinator>) {
         let (steps, mut staying) = (&coordinator.steps, Vec::new());
-        let is_fenced = |key: &KeyId| {
-            steps
-                .fences
-                .term(key.region(coordinator.replica.partitions()))
-                .is_some()
-        };
+        let partitions = coordinator.replica.partitions();
+        let is_fenced = |key: &KeyId| steps.fences.term(key.region(partitions)).is_some();
         for mut job in self.jobs {
             let is_at_home = steps
                 .fences
@@ -479,11 +467,7 @@ impl Round {
         let (first, alone) = (&jobs[0].task, jobs.len() == 1);
         let scope = StepScope {
             db: first.db,
-            databases: if first.step_options().one_database {
-                0
-            } else {
-                coordinator.databases
-            },
+            databases: first.reachable_databases(coordinator),
             regions: regions.chain(jobs.iter().map(|job| job.home)).collect(),
             demand: Demand {
                 keys: &|| KeySet::clone(&keys),
@@ -504,19 +488,12 @@ impl Round {
         noted.resize_with(jobs.len(), Noted::default);
         let used = RefCell::default();
         let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
-            let (mut answers, mut failed) = (Vec::with_capacity(jobs.len()), None);
+            let mut answers = Vec::with_capacity(jobs.len());
             for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
                 let performed = job.perform(coordinator, draft, noted);
                 add_keys(&mut job.keys, &mut used.borrow_mut());
-                match performed {
-                    Ok(answer) => answers.push(answer),
-                    Err(error) => failed = Some(Dropped::Job(at, error)),
-                }
-                if failed.is_some() {
-                    break;
-                }
+                answers.push(performed.map_err(|error| Dropped::Job(at, error))?);
             }
-            failed.map_or(Ok(()), Err)?;
             *in_progress = note_if_large(coordinator, jobs);
             // Read the terms before checking the locks, because a takeover locks undecided keys before it publishes its term.
             let terms = draft
@@ -564,11 +541,7 @@ impl Round {
     ) {
         let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
         let committed = if deltas.is_empty() {
-            let terms: Vec<_> = evaluated
-                .terms
-                .iter()
-                .map(|(region, term)| (*region, *term))
-                .collect();
+            let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
             takeover::confirm(coordinator, &terms)
                 .await
                 .then_some(None)

@@ -38,6 +38,14 @@ const LATE_TRIES: u32 = 8;
 pub(super) struct Running(Mutex<BTreeSet<u64>>);
 
 impl Running {
+    fn begin(&self, step: u64) {
+        self.0.lock().insert(step);
+    }
+
+    fn end(&self, step: u64) {
+        self.0.lock().remove(&step);
+    }
+
     pub(crate) fn has(&self, step: u64) -> bool {
         self.0.lock().contains(&step)
     }
@@ -121,7 +129,7 @@ pub(super) struct Packed {
 impl<'a> Runner<'a> {
     pub(crate) fn new(coordinator: &'a Arc<Coordinator>, quorum: Quorum) -> Runner<'a> {
         let number = coordinator.steps.next_number();
-        coordinator.steps.running.0.lock().insert(number);
+        coordinator.steps.running.begin(number);
         Runner {
             coordinator,
             quorum,
@@ -382,7 +390,7 @@ impl<'a> Runner<'a> {
     }
 
     fn leave(&mut self) {
-        self.coordinator.steps.running.0.lock().remove(&self.number);
+        self.coordinator.steps.running.end(self.number);
         for node in std::mem::take(&mut self.participants) {
             drop(call(self.coordinator, node, self.request(Action::Leave)));
         }

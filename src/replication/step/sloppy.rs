@@ -83,14 +83,8 @@ impl SloppyParts {
             .replicas;
         let deadline = coordinator.call_deadline();
         let storing = self.holders.iter().map(|node| {
-            ask(
-                coordinator,
-                *node,
-                StepRequest::Accept {
-                    intent: self.intent.clone(),
-                },
-                deadline,
-            )
+            let intent = self.intent.clone();
+            ask(coordinator, *node, StepRequest::Accept { intent }, deadline)
         });
         let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
         while have < need {

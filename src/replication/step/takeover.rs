@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::calls::{self, ask};
 use super::verdict::OutOfReach;
-use super::{acceptor, is_overdue};
+use super::{acceptor, is_overdue, leftovers};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
 use crate::cluster::{ClusterView, STEPS};
@@ -46,7 +46,7 @@ pub(super) struct Fences {
     /// The databases and groups that are being taken over.
     in_progress: Mutex<BTreeSet<(Db, Partition)>>,
     ended: Notify,
-    pub(crate) found_intents: Notify,
+    found_intents: Notify,
 }
 
 /// Why a region is not fenced here.
@@ -119,6 +119,10 @@ impl Fences {
         }
     }
 
+    pub(super) async fn until_intents_found(&self) {
+        self.found_intents.notified().await;
+    }
+
     fn place(&self, region: Region) -> Option<&AtomicU64> {
         let partitions = usize::from(self.core.replica.partitions().count());
         self.terms
@@ -183,14 +187,12 @@ pub(super) async fn await_own_fence(
 /// timeout.
 pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
     let deadline = Instant::now() + STEP.of(coordinator.timeout);
-    while regions
-        .iter()
-        .any(|region| super::leftovers::are_in(coordinator, &coordinator.view.load(), *region))
-    {
-        if is_overdue(coordinator, deadline) {
-            return false;
-        }
-        sleep(STEP_POLL).await;
+    let locks = &coordinator.steps.locks;
+    let has_leftovers = |at: &Region| leftovers::are_in(coordinator, &coordinator.view.load(), *at);
+    let is_blocked = || regions.iter().any(has_leftovers);
+    let is_late = || is_overdue(coordinator, deadline);
+    if !locks.wait_while(is_blocked, is_late).await {
+        return false;
     }
     if !coordinator.view.load().has_steps() {
         return true;
@@ -200,15 +202,11 @@ pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Reg
         .for_each(|region| _ = term_or_begin(coordinator, *region));
     for region in regions {
         let fenced = await_own_fence(coordinator, *region, deadline).await;
-        while fenced.is_ok() && coordinator.steps.locks.has_doubts_in(*region) {
-            if Instant::now() >= deadline
-                && !OutOfReach::find(coordinator).allows_extension([*region])
-            {
-                return false;
-            }
-            sleep(STEP_POLL).await;
-        }
-        if fenced == Err(Unfenced::Late) {
+        let is_blocked = || fenced.is_ok() && locks.has_doubts_in(*region);
+        let is_late = || {
+            Instant::now() >= deadline && !OutOfReach::find(coordinator).allows_extension([*region])
+        };
+        if fenced == Err(Unfenced::Late) || !locks.wait_while(is_blocked, is_late).await {
             return false;
         }
     }
@@ -403,15 +401,10 @@ async fn gather_from_majority(
     let mut pulls: FuturesUnordered<_> = view.live_holders(wanted).into_iter().map(pull).collect();
     let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
     loop {
-        let terms = claims.iter().map(|&(partition, term)| {
-            (
-                Region {
-                    partition,
-                    ..wanted
-                },
-                term,
-            )
-        });
+        let db = wanted.db;
+        let terms = claims
+            .iter()
+            .map(|&(partition, term)| (Region { db, partition }, term));
         let is_whole = |(region, _): &(Region, Term)| {
             view.is_majority(*region, |node| {
                 responders

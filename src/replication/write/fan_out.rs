@@ -566,7 +566,7 @@ impl FanOut {
         self.began.elapsed()
     }
 
-    pub(super) fn delta(&self) -> &Delta {
+    pub(crate) fn delta(&self) -> &Delta {
         &self.delta
     }
 

@@ -24,6 +24,7 @@ mod write_error;
 use std::fmt::Display;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use self::change::Evaluator;
@@ -38,8 +39,9 @@ use super::pubsub::events::Noted;
 use super::quorum::Need;
 use super::read::{Asking, QuorumReader, rows_of};
 use super::repair::sync::{CatchUpError, Syncs};
-use super::route::{Onwards, Router};
+use super::route::Router;
 use super::scripts::{script, transaction};
+use super::shared::Onwards;
 use super::step::entry;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
@@ -48,7 +50,7 @@ use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
 };
-use crate::causality::Dot;
+use crate::causality::{Cell, Dot};
 use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::commands::core::outcome::CommandOutcome;
@@ -215,12 +217,7 @@ impl UnfencedWriter {
                 .quorums
                 .write_all(db, view.ring.owner_count(region));
             let slots = view.replica_slots(region);
-            need.is_met(slots.owners, |side| {
-                slots
-                    .iter()
-                    .filter(|it| it.counts(side, need.strict))
-                    .count()
-            })
+            need.is_met_by(slots.owners, &slots)
         })
     }
 
@@ -480,12 +477,23 @@ impl UnfencedWriter {
             candidates.extend(more);
             others = others.min(candidates.len());
         }
+        self.asking(others, candidates, false)
+    }
+
+    /// Returns the query for a read that precedes a write.
+    fn asking(&self, others: usize, candidates: Nodes, repairs: bool) -> Asking {
         Asking {
             others,
             candidates,
             timeout: READ_BEFORE_WRITE.of(self.core.timeout),
-            repairs: false,
+            repairs,
         }
+    }
+
+    /// Returns a local row, or an empty cell if it cannot be read.
+    fn cell_or_empty(&self, region: Region, row: &Bytes) -> Arc<Cell> {
+        let cell = self.core.replica.reader().cell(region, row);
+        cell.unwrap_or_default()
     }
 
     /// Runs the command over a draft, commits it locally, and sends the delta to the other replicas in commit order. `check` runs

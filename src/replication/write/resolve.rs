@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::fan_out::Under;
 use super::strict::{Gone, KnownTerms, remembered};
 use super::write_error::WriteError;
-use super::{Attempt, Replicated, UnfencedWriter, Writing};
+use super::{Attempt, UnfencedWriter, Writing};
 use crate::base::id::{Region, Term};
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
@@ -170,6 +170,8 @@ impl UnfencedWriter {
         let conditional = attempt.fan_out.is_conditional();
         let strict = self.core.quorums.is_strict(writing.region.db);
         let went_on = supersedes(delta);
+        let is_deposed = attempt.fan_out.deposed().is_some();
+        let is_awaited_strict = writing.need.strict && !writing.abandoned;
         let gone = self.written.outcome(delta);
         let went_on_for_good =
             attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
@@ -191,7 +193,7 @@ impl UnfencedWriter {
             outcome if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
                 judge_transaction(writing, attempt, outcome)
             }
-            _ if delta.only_shares() && writing.need.strict && !writing.abandoned => {
+            _ if delta.only_shares() && is_awaited_strict => {
                 self.judge_strict_increment(attempt, is_built_on, tried)
             }
             _ if delta.only_shares() => self
@@ -200,48 +202,31 @@ impl UnfencedWriter {
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, outcome),
             // An interim coordinator may have replaced and then deleted the value that this write
             // built on. That leaves no trace, and the reply would report a value that was gone.
-            WriteOutcome::Stands
-                if conditional
-                    && went_on
-                    && writing.need.strict
-                    && attempt.fan_out.deposed().is_some() =>
-            {
-                if writing.abandoned {
-                    Judgement::Stands
-                } else {
-                    Judgement::Unknown
-                }
+            WriteOutcome::Stands if conditional && went_on && is_awaited_strict && is_deposed => {
+                Judgement::Unknown
             }
             WriteOutcome::Stands => Judgement::Stands,
-            WriteOutcome::Replaced
-                if writing.need.strict && !writing.abandoned && gone != Gone::Replaced =>
-            {
-                match gone {
-                    Gone::Removed => Judgement::Again,
-                    _ => Judgement::Unknown,
-                }
-            }
+            WriteOutcome::Replaced if is_awaited_strict && gone != Gone::Replaced => match gone {
+                Gone::Removed => Judgement::Again,
+                _ => Judgement::Unknown,
+            },
             // A later coordinator may have removed this write as deposed, which only that node records. Acknowledging the write
             // could then lose it to an older value.
             WriteOutcome::Replaced
                 if !writing.abandoned
-                    && attempt.fan_out.deposed().is_some()
+                    && is_deposed
                     && self.is_exact(writing)
                     && sets_strings(delta) =>
             {
                 Judgement::Unknown
             }
-            WriteOutcome::Replaced if writing.abandoned || !conditional || !writing.need.strict => {
-                Judgement::Stands
-            }
+            WriteOutcome::Replaced if !is_awaited_strict || !conditional => Judgement::Stands,
             WriteOutcome::Replaced => Judgement::Unknown,
             // Keep both values as siblings. Withdrawing the write would also lose the value that it replaced, which may have been
             // acknowledged and which the competing write may never have seen. The reply is uncertain if a later coordinator, or a
             // client reading from stand-ins, may have seen another result.
             WriteOutcome::Contested if conditional && went_on => {
-                let certain = strict && attempt.fan_out.deposed().is_none();
-                let answers = certain || writing.abandoned || !writing.need.strict;
-                if answers {
+                if strict && !is_deposed || !is_awaited_strict {
                     Judgement::Stands
                 } else {
                     Judgement::Unknown
@@ -430,18 +415,18 @@ impl UnfencedWriter {
             stand_ins_check: false,
             exact: self.is_exact(writing),
         };
-        let replicate = |delta, conditional| {
-            self.replicator
-                .start_fan_out(replica_slots, delta, under, conditional)
+        let (replica, replicator) = (&self.core.replica, &self.replicator);
+        let replicate_under = |under| {
+            Some(move |delta, conditional| {
+                replicator.start_fan_out(replica_slots, delta, under, conditional)
+            })
         };
         let now = self.core.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // The client no longer waits, so the command must not take effect now.
             Err(CommandError::from("ERR given up"))
         } else {
-            self.core
-                .replica
-                .update_again(former.region, now, former, change, Some(replicate))
+            replica.update_again(former.region, now, former, change, replicate_under(under))
         };
         let outcome = again
             .as_ref()
@@ -449,7 +434,14 @@ impl UnfencedWriter {
         let (reply, commit) = match again {
             Ok(done) => done,
             // The second evaluation failed; the first attempt is still withdrawn.
-            Err(error) => self.withdraw(former, replica_slots, term, error)?,
+            Err(error) => {
+                let nothing = |_: &mut Draft| Ok::<(), Fault>(());
+                let replicate = replicate_under(Under::plain(Some(term)));
+                let now = self.core.env.now_ms();
+                let ((), commit) =
+                    replica.update_again(former.region, now, former, nothing, replicate)?;
+                (error.into_reply(), commit)
+            }
         };
         let again = self
             .attempted(writing.region, replica_slots, term, reply, commit)
@@ -460,30 +452,6 @@ impl UnfencedWriter {
             took_sums: attempt.took_sums | again.took_sums,
             ..again
         })
-    }
-
-    fn withdraw(
-        &self,
-        former: &Delta,
-        replica_slots: &ReplicaSlots,
-        term: Term,
-        error: CommandError,
-    ) -> Result<(Reply, Option<Replicated>), WriteError> {
-        let under = Under::plain(Some(term));
-        let replicate = |delta, conditional| {
-            self.replicator
-                .start_fan_out(replica_slots, delta, under, conditional)
-        };
-        let nothing = |_: &mut Draft| Ok::<(), Fault>(());
-        let withdrawn = self.core.replica.update_again(
-            former.region,
-            self.core.env.now_ms(),
-            former,
-            nothing,
-            Some(replicate),
-        );
-        let ((), commit) = withdrawn?;
-        Ok((error.into_reply(), commit))
     }
 }
 
@@ -505,14 +473,7 @@ fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement)
 /// Returns the dots of a strict increment whose client is still waiting; `None` for other writes.
 fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     let delta = attempt.fan_out.delta();
-    let new = || {
-        delta
-            .rows
-            .iter()
-            .flat_map(|(_, change)| &change.new)
-            .map(|version| version.dot)
-            .collect()
-    };
+    let new = || new_versions(delta).map(|version| version.dot).collect();
     (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
 }
 
@@ -545,11 +506,7 @@ fn names_its_context(writing: &Writing) -> bool {
 fn judge_transaction(writing: &Writing, attempt: &Attempt, outcome: WriteOutcome) -> Judgement {
     let delta = attempt.fan_out.delta();
     let went_on = attempt.took_sums || supersedes(delta);
-    let counts = delta
-        .rows
-        .iter()
-        .flat_map(|(_, change)| &change.new)
-        .any(|version| share_of(version).is_some());
+    let counts = new_versions(delta).any(|version| share_of(version).is_some());
     let conditional = attempt.fan_out.is_conditional();
     match outcome {
         WriteOutcome::Stands if !(counts || conditional && attempt.fan_out.deposed().is_some()) => {
@@ -563,4 +520,8 @@ fn judge_transaction(writing: &Writing, attempt: &Attempt, outcome: WriteOutcome
 
 fn supersedes(delta: &Delta) -> bool {
     delta.rows.iter().any(|it| !it.1.superseded.is_empty())
+}
+
+fn new_versions(delta: &Delta) -> impl Iterator<Item = &Version> {
+    delta.rows.iter().flat_map(|(_, change)| &change.new)
 }

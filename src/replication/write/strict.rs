@@ -31,7 +31,6 @@ use crate::peer::{Request, Response, TermRequest};
 use crate::replica::Replica;
 use crate::replication::Task;
 use crate::replication::quorum::to_meet_all;
-use crate::replication::read::Asking;
 
 /// The number of dot ranges whose terms are kept per partition. Consecutive writes of one coordinator form one range.
 const REMEMBERED: usize = 64;
@@ -190,15 +189,10 @@ impl Written {
                 .iter()
                 .filter(|removed| removed.region == attempt.region && removed.row == *row);
             for removed in of_row {
-                gone = if change
-                    .new
-                    .iter()
-                    .any(|version| removed.dots.contains(&version.dot))
-                {
+                if change.new.iter().any(|it| removed.dots.contains(&it.dot)) {
                     return Gone::Removed;
-                } else {
-                    Gone::Either
-                };
+                }
+                gone = Gone::Either;
             }
         }
         gone
@@ -225,17 +219,11 @@ impl Remembered {
             return;
         }
         if self.runs.len() == REMEMBERED {
-            let Run {
-                db,
-                actor,
-                first,
-                last,
-                ..
-            } = self.runs.remove(0);
-            let forgotten = self.forgotten.entry(db).or_default();
+            let run = self.runs.remove(0);
+            let forgotten = self.forgotten.entry(run.db).or_default();
             // To bound memory, also mark the gaps between ranges as forgotten. At worst this keeps extra siblings.
             let is_full = forgotten.len_intervals() >= FORGOTTEN_INTERVALS;
-            forgotten.add_interval(actor, if is_full { 1 } else { first }, last);
+            forgotten.add_interval(run.actor, if is_full { 1 } else { run.first }, run.last);
         }
         self.runs.push(Run {
             db,
@@ -284,12 +272,7 @@ impl UnfencedWriter {
 
     /// Returns whether one of a row's values was written by a strict coordinator, as far as this node knows.
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
-        let cell = self
-            .core
-            .replica
-            .reader()
-            .cell(region, row)
-            .unwrap_or_default();
+        let cell = self.cell_or_empty(region, row);
         let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();
         let is_known = |dot: &Dot| {
             self.written
@@ -315,13 +298,7 @@ impl UnfencedWriter {
             return false;
         };
         let rows = std::slice::from_ref(row);
-        let timeout = READ_BEFORE_WRITE.of(self.core.timeout);
-        let asking = Asking {
-            others,
-            candidates,
-            timeout,
-            repairs: false,
-        };
+        let asking = self.asking(others, candidates, false);
         let responders = self.reader.merge_from_peers(region, rows, &asking).await;
         responders.is_ok_and(|(responders, _)| responders.len() >= others)
             && self
@@ -349,12 +326,7 @@ impl UnfencedWriter {
     pub(super) fn has_siblings(&self, region: Region, task: &Task) -> bool {
         let mut keys = task.call().keys();
         keys.any(|key| {
-            let cell = self
-                .core
-                .replica
-                .reader()
-                .cell(region, &RowKey::head(region.db, key))
-                .unwrap_or_default();
+            let cell = self.cell_or_empty(region, &RowKey::head(region.db, key));
             cell.values().count() > 1
         })
     }

@@ -224,19 +224,11 @@ impl HeldTerms {
         partition: Partition,
     ) -> SmallVec<[(Region, usize); 4]> {
         let dbs_with_own_n = view.ring.dbs_with_own_n();
-        let rest = (
-            Region {
-                db: Db::OWN,
-                partition,
-            },
-            self.core.quorums.least_write(dbs_with_own_n),
-        );
-        let own = dbs_with_own_n.iter().map(|db| {
-            (
-                Region { db: *db, partition },
-                usize::from(self.core.quorums.write_of(*db)).max(1),
-            )
-        });
+        let quorums = &self.core.quorums;
+        let region = |db| Region { db, partition };
+        let rest = (region(Db::OWN), quorums.least_write(dbs_with_own_n));
+        let own = |db: &Db| (region(*db), usize::from(quorums.write_of(*db)).max(1));
+        let own = dbs_with_own_n.iter().map(own);
         [rest].into_iter().chain(own).collect()
     }
 
@@ -342,13 +334,10 @@ impl HeldTerms {
                 own.entry(next).or_default().push((partition, term));
             }
         }
-        own.into_iter().for_each(|(next, terms)| {
-            drop(
-                self.core
-                    .env
-                    .call(next, &Request::Term(TermRequest::Claim(terms))),
-            )
-        });
+        for (next, terms) in own {
+            let request = Request::Term(TermRequest::Claim(terms));
+            drop(self.core.env.call(next, &request));
+        }
     }
 
     /// Requests grants from the owners that came up after this node claimed its terms. Such an owner may have coordinated under a
@@ -363,12 +352,8 @@ impl HeldTerms {
                 continue;
             };
             let view = self.core.view.load();
-            for peer in view
-                .live_peers(*partition)
-                .into_iter()
-                .filter(|peer| unasked.contains(peer))
-            {
-                if view.counts(peer) {
+            for peer in view.live_peers(*partition) {
+                if unasked.contains(&peer) && view.counts(peer) {
                     doubted
                         .entry(peer)
                         .or_default()
@@ -457,12 +442,7 @@ impl HeldTerms {
     /// Drops a term's grants, so that the next command requests them again. Used when too few of the granting owners respond.
     pub(super) fn let_go(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
-            if place
-                .granted_term
-                .as_ref()
-                .is_some_and(|granted_term| granted_term.term == term)
-            {
-                place.granted_term = None;
+            if place.granted_term.take_if(|it| it.term == term).is_some() {
                 place.authoritative = false;
             }
         });

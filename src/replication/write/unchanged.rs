@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -13,13 +14,12 @@ use super::fan_out::Nodes;
 use super::write_error::WriteError;
 use super::{UnfencedWriter, Writing, too_few};
 use crate::base::id::{Region, Term};
-use crate::base::timeouts::replication::READ_BEFORE_WRITE;
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
 use crate::replication::quorum::Need;
-use crate::replication::read::{Asking, rows_of};
+use crate::replication::read::rows_of;
 use crate::replication::route::Router;
 use crate::replication::{Finished, Started, Task};
 
@@ -139,21 +139,12 @@ impl UnfencedWriter {
 
     /// Returns the local dots and element digest of each of a command's keys.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
-        let cells = rows_of(region, task).into_iter().map(|row| {
-            self.core
-                .replica
-                .reader()
-                .cell(region, &row)
-                .unwrap_or_default()
-        });
-        cells
-            .map(|cell| {
-                (
-                    cell.dots().collect(),
-                    cell.summary().map_or(0, |local| local.digest()),
-                )
-            })
-            .collect()
+        let known = |row: &Bytes| {
+            let cell = self.cell_or_empty(region, row);
+            let digest = cell.summary().map_or(0, |local| local.digest());
+            (cell.dots().collect(), digest)
+        };
+        rows_of(region, task).iter().map(known).collect()
     }
 
     async fn find_on(
@@ -178,12 +169,7 @@ impl UnfencedWriter {
         } else {
             replicas.saturating_sub(have)
         };
-        let asking = Asking {
-            others,
-            candidates,
-            timeout: READ_BEFORE_WRITE.of(self.core.timeout),
-            repairs: need.strict,
-        };
+        let asking = self.asking(others, candidates, need.strict);
         match self.reader.merge_from_peers(region, &rows, &asking).await {
             Ok((responders, _)) if responders.len() >= others => Ok(()),
             Ok((responders, _)) => Err(too_few(format!(
