@@ -83,8 +83,9 @@ where
         .with_ansi(false)
         .log_internal_errors(false);
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
-        LogFormat::Plain => Box::new(layer.event_format(RedisLine).with_filter(filter)),
-        LogFormat::Logfmt => Box::new(layer.event_format(LogfmtLine).with_filter(filter)),
+        LogFormat::Plain | LogFormat::Logfmt => {
+            Box::new(layer.event_format(TextLine(format)).with_filter(filter))
+        }
         LogFormat::Json => Box::new(layer.json().flatten_event(true).with_filter(filter)),
     };
     (
@@ -110,38 +111,14 @@ fn targets(level: LogLevel) -> Targets {
 struct Output(Option<PathBuf>);
 
 impl MakeWriter<'_> for Output {
-    type Writer = Line;
+    type Writer = Box<dyn Write>;
 
-    fn make_writer(&self) -> Line {
-        match &self.0 {
-            None => Line::Stdout,
-            Some(path) => append(path).map_or(Line::Nowhere, Line::File),
-        }
-    }
-}
-
-/// The writer for one log line.
-enum Line {
-    Stdout,
-    File(File),
-    /// The file cannot be opened just now: the line is lost, as in Redis.
-    Nowhere,
-}
-
-impl Write for Line {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self {
-            Line::Stdout => io::stdout().write(bytes),
-            Line::File(file) => file.write(bytes),
-            Line::Nowhere => Ok(bytes.len()),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        match self {
-            Line::Stdout => io::stdout().flush(),
-            Line::File(file) => file.flush(),
-            Line::Nowhere => Ok(()),
+    fn make_writer(&self) -> Self::Writer {
+        match self.0.as_deref().map(append) {
+            None => Box::new(io::stdout()),
+            Some(Ok(file)) => Box::new(file),
+            // If the file cannot be opened, the line is lost, as in Redis.
+            Some(Err(_)) => Box::new(io::sink()),
         }
     }
 }
@@ -150,10 +127,10 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Formats events in Redis' log format.
-struct RedisLine;
+/// Formats events in Redis' log format or in Valkey's logfmt.
+struct TextLine(LogFormat);
 
-impl<S, N> FormatEvent<S, N> for RedisLine
+impl<S, N> FormatEvent<S, N> for TextLine
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -167,55 +144,23 @@ where
         let since = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        let mark = match *event.metadata().level() {
-            Level::TRACE => '.',
-            Level::DEBUG => '-',
-            Level::INFO => '*',
-            Level::WARN | Level::ERROR => '#',
-        };
-        write!(
-            line,
-            "{}:M {} {mark} ",
-            std::process::id(),
-            timestamp(since)
-        )?;
-        let mut text = Text::default();
-        event.record(&mut text);
-        writeln!(line, "{}{}", text.message, text.fields)
-    }
-}
-
-/// Formats events in Valkey's logfmt format.
-struct LogfmtLine;
-
-impl<S, N> FormatEvent<S, N> for LogfmtLine
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut line: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let level = match *event.metadata().level() {
-            Level::TRACE => "debug",
-            Level::DEBUG => "info",
-            Level::INFO => "notice",
-            Level::WARN | Level::ERROR => "warning",
+        let (mark, level) = match *event.metadata().level() {
+            Level::TRACE => ('.', "debug"),
+            Level::DEBUG => ('-', "info"),
+            Level::INFO => ('*', "notice"),
+            Level::WARN | Level::ERROR => ('#', "warning"),
         };
         let mut text = Text::default();
         event.record(&mut text);
-        let said = format!("{}{}", text.message, text.fields).replace('"', "'");
-        let pid = std::process::id();
-        let time = timestamp(since);
+        let message = text.message + &text.fields;
+        let (pid, time) = (std::process::id(), timestamp(since));
+        if self.0 == LogFormat::Plain {
+            return writeln!(line, "{pid}:M {time} {mark} {message}");
+        }
+        let message = message.replace('"', "'");
         writeln!(
             line,
-            "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\""
+            "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{message}\""
         )
     }
 }
@@ -434,9 +379,9 @@ mod tests {
             (0..1000).for_each(|n| tracing::debug!("detail {n}"));
             tracing::info!("something else");
         });
-        let said = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
+        let logged = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
         assert_eq!(
-            (said("again"), said("detail"), said("something else")),
+            (logged("again"), logged("detail"), logged("something else")),
             (50, 1000, 1)
         );
     }

@@ -59,9 +59,10 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
 /// Forwards the child's standard error until the child is ready, exits, or `timeout` elapses.
 fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
     let (sender, receiver) = channel();
-    let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    let stderr = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
     std::thread::spawn(move || {
-        said.lines()
+        stderr
+            .lines()
             .map_while(Result::ok)
             .try_for_each(|line| sender.send(line))
     });

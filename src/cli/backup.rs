@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) const RESTORE_USAGE: &str = "NAME [missing|replace|users] [match PATTERN] [partial]";
 
-/// The counters reported by a restore in `anew` or `replace` mode.
+/// The counters reported by a restore in `missing` or `replace` mode.
 const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
 
 /// The outcome of a backup or a restore.
@@ -74,19 +74,19 @@ impl NodeOutcome {
 
     /// Returns the node's row in the report, with the status fields `more` as extra columns.
     fn row(&self, more: &[&'static str]) -> Reply {
-        let said = |name| field(&self.status, name).clone();
+        let reported = |name| field(&self.status, name).clone();
         let usual = [
             ("node", Reply::bulk(self.node.clone())),
-            ("stage", said("stage")),
-            ("regions", said("regions")),
-            ("rows", said("rows")),
-            ("took-ms", said("took-ms")),
+            ("stage", reported("stage")),
+            ("regions", reported("regions")),
+            ("rows", reported("rows")),
+            ("took-ms", reported("took-ms")),
             ("error", self.error.clone().map_or(Reply::Nil, Reply::bulk)),
         ];
         Reply::map(
             usual
                 .into_iter()
-                .chain(more.iter().map(|name| (*name, said(*name)))),
+                .chain(more.iter().map(|name| (*name, reported(*name)))),
         )
     }
 }

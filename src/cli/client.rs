@@ -187,23 +187,23 @@ impl NodeClient {
 
     /// Sends a command and returns its reply. An error reply becomes an `Err`.
     pub(crate) fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
-        let said = match self.exchange(words)? {
-            Reply::Error(said) => String::from_utf8_lossy(&said).into_owned(),
+        let message = match self.exchange(words)? {
+            Reply::Error(message) => String::from_utf8_lossy(&message).into_owned(),
             reply => return Ok(reply),
         };
-        Err(match ErrorCode::of_text(&said) {
+        Err(match ErrorCode::of_text(&message) {
             ErrorCode::Loading => {
                 let info = self.exchange(&["INFO", "redynamo"])?;
                 match Own::of(&info, &Reply::Nil, &Reply::Nil).text("not_serving") {
-                    "" => Error::new(STARTING, said),
+                    "" => Error::new(STARTING, message),
                     why => Error::new(STARTING, why),
                 }
             }
             ErrorCode::NoPermission => Error::new(
                 ErrorKind::PermissionDenied,
-                format!("{said}; grant that with ACL SETUSER, or name another --user"),
+                format!("{message}; grant that with ACL SETUSER, or name another --user"),
             ),
-            _ => Error::other(said),
+            _ => Error::other(message),
         })
     }
 

@@ -22,7 +22,7 @@ use super::ping::{is_serving, ping};
 use super::secrets::conceal;
 use super::survey::Entrance;
 use crate::base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
-use crate::config::{Config, Settings, Sources};
+use crate::config::{Config, Settings, Sources, join_port};
 use crate::tls::Tls;
 use crate::tls::authority::Authority;
 
@@ -73,12 +73,7 @@ impl Plan {
         directives: Vec<String>,
         environment: Vec<(String, String)>,
     ) -> Result<Plan, Refusal> {
-        let first = Sources {
-            environment: environment.clone(),
-            flags: directives.clone(),
-            ..Sources::default()
-        }
-        .load()?;
+        let first = Sources::load_flags(&environment, &directives)?;
         for name in OWN {
             if first.get(&[name]).iter().any(|(_, text)| !text.is_empty()) {
                 return Err(Refusal::Other(format!(
@@ -134,12 +129,7 @@ impl Node {
                         "::" => "::1",
                         host => host,
                     });
-            let host = if host.contains(':') {
-                format!("[{host}]")
-            } else {
-                host.to_owned()
-            };
-            own.extend(["--join".to_owned(), format!("{host}:{}", config.peer_port)]);
+            own.extend(["--join".to_owned(), join_port(host, config.peer_port)]);
         }
         let names: Vec<&str> = own
             .iter()
@@ -147,12 +137,7 @@ impl Node {
             .collect();
         let arguments = [crate::config::without(directives, &names)?, own].concat();
         // Validate the node's arguments before any process is started.
-        let sources = Sources {
-            environment: environment.to_vec(),
-            flags: arguments.clone(),
-            ..Sources::default()
-        };
-        let config = sources.load()?.config();
+        let config = Sources::load_flags(environment, &arguments)?.config();
         Ok(Node {
             name,
             arguments,
@@ -179,14 +164,7 @@ pub(super) fn with_tls(
     directives: Vec<String>,
     environment: &[(String, String)],
 ) -> Result<Vec<String>, Refusal> {
-    let load = |flags: &[String]| {
-        Sources {
-            environment: environment.to_vec(),
-            flags: flags.to_vec(),
-            ..Sources::default()
-        }
-        .load()
-    };
+    let load = |flags: &[String]| Sources::load_flags(environment, flags);
     let config = load(&directives)?.config();
     let dir = config.dir.join("tls");
     let port = config.tls.port.unwrap_or(config.client_port()).to_string();
@@ -242,20 +220,16 @@ fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
             .iter()
             .any(|(_, text)| text != "0" && text != "off")
     };
-    let mut ports = vec![
+    let peer_port = given("peer-port").then_some(config.peer_port);
+    let admin_port = config.admin_port.filter(|_| given("admin-port"));
+    let ports = [
         ("port", config.port.or(Some(0))),
         ("tls-port", config.tls.port),
+        ("cluster-port", config.cluster_port),
+        ("sentinel-port", config.sentinel_port),
+        ("peer-port", peer_port),
+        ("admin-port", admin_port),
     ];
-    ports.push(("cluster-port", config.cluster_port));
-    ports.push(("sentinel-port", config.sentinel_port));
-    ports.push((
-        "peer-port",
-        Some(config.peer_port).filter(|_| given("peer-port")),
-    ));
-    ports.push((
-        "admin-port",
-        config.admin_port.filter(|_| given("admin-port")),
-    ));
     ports
         .into_iter()
         .filter_map(|(name, port)| Some((name, port?)))
@@ -285,7 +259,7 @@ fn shell_quoted(word: &str) -> String {
 pub type Output = Arc<Mutex<dyn Write + Send>>;
 
 /// Prints a line, ignoring errors: a closed output must not prevent stopping the nodes.
-fn say(output: &Output, line: impl AsRef<str>) {
+fn write_line(output: &Output, line: impl AsRef<str>) {
     let mut output = output.lock();
     let _ = writeln!(output, "{}", line.as_ref());
     let _ = output.flush();
@@ -350,18 +324,15 @@ struct Cluster<'p> {
 impl<'p> Cluster<'p> {
     fn start(plan: &'p Plan, program: &'p [String], output: Output) -> Result<Cluster<'p>, String> {
         let (died, deaths) = unbounded_channel();
-        let kill = watch::Sender::new(false);
-        let lifelines = Vec::new();
-        let readers = Vec::new();
         let mut cluster = Cluster {
             plan,
             program,
             output,
-            lifelines,
-            kill,
+            lifelines: Vec::new(),
+            kill: watch::Sender::new(false),
             deaths,
             alive: 0,
-            readers,
+            readers: Vec::new(),
         };
         for (index, node) in plan.nodes.iter().enumerate() {
             cluster
@@ -398,30 +369,24 @@ impl<'p> Cluster<'p> {
             .kill_on_drop(true);
         let mut child = command.spawn()?;
         self.lifelines.extend(child.stdin.take());
-        if let Some(stdout) = child.stdout.take() {
-            self.readers.push(tokio::spawn(print(
-                node.name.clone(),
-                stdout,
-                Arc::clone(&self.output),
-            )));
-        }
-        if let Some(stderr) = child.stderr.take() {
-            self.readers.push(tokio::spawn(print(
-                node.name.clone(),
-                stderr,
-                Arc::clone(&self.output),
-            )));
-        }
+        self.forward(node, child.stdout.take());
+        self.forward(node, child.stderr.take());
         self.alive += 1;
         let pid = child
             .id()
             .map_or_else(|| "?".to_owned(), |pid| pid.to_string());
-        say(
+        write_line(
             &self.output,
             format!("{} is starting, pid {pid}", node.name),
         );
         tokio::spawn(attend(index, child, self.kill.subscribe(), died));
         Ok(())
+    }
+
+    /// Starts a task that prints an output stream of `node`.
+    fn forward(&mut self, node: &Node, from: Option<impl AsyncRead + Unpin + Send + 'static>) {
+        let printer = from.map(|from| print(node.name.clone(), from, self.output.clone()));
+        self.readers.extend(printer.map(tokio::spawn));
     }
 
     /// Waits for all nodes to start, then reports each exit until no node is left.
@@ -444,7 +409,7 @@ impl<'p> Cluster<'p> {
                 break;
             };
             self.alive -= 1;
-            self.mourn(index, &status);
+            self.report_exit(index, &status);
         }
         Err("no node is left".to_owned())
     }
@@ -465,16 +430,16 @@ impl<'p> Cluster<'p> {
                 .map_or_else(String::new, |url| format!(", metrics at {url}"));
             text.push('\n');
         }
-        say(&self.output, text + "Ctrl-C stops them all.\n");
+        write_line(&self.output, text + "Ctrl-C stops them all.\n");
     }
 
-    fn mourn(&self, index: usize, status: &io::Result<ExitStatus>) {
+    fn report_exit(&self, index: usize, status: &io::Result<ExitStatus>) {
         let others = if self.alive == 1 {
             "1 node is left".to_owned()
         } else {
             format!("{} nodes are left", self.alive)
         };
-        say(
+        write_line(
             &self.output,
             format!(
                 "{} is dead: {}; {others}. To bring it back:",
@@ -483,7 +448,7 @@ impl<'p> Cluster<'p> {
             ),
         );
         if let Some(node) = self.plan.nodes.get(index) {
-            say(&self.output, format!("  {}", node.command(self.program)));
+            write_line(&self.output, format!("  {}", node.command(self.program)));
         }
     }
 
@@ -496,7 +461,7 @@ impl<'p> Cluster<'p> {
                 Ok(Some(_)) => self.alive -= 1,
                 Ok(None) => break,
                 Err(_) => {
-                    say(
+                    write_line(
                         &self.output,
                         format!("{} nodes did not stop in time and are killed", self.alive),
                     );
@@ -510,7 +475,7 @@ impl<'p> Cluster<'p> {
             // A node's child process may keep the output pipe open, so limit the wait.
             let _ = timeout(LOCAL_PING_TIMEOUT, reader).await;
         }
-        say(&self.output, "All nodes have stopped.");
+        write_line(&self.output, "All nodes have stopped.");
     }
 
     fn name(&self, index: usize) -> &str {
@@ -533,12 +498,8 @@ async fn attend(
         let _ = kill.wait_for(|kill| *kill).await;
     };
     let status = tokio::select! {
-        status = child.wait() => Some(status),
-        () = signalled => None,
-    };
-    let status = match status {
-        Some(status) => status,
-        None => match child.start_kill() {
+        status = child.wait() => status,
+        () = signalled => match child.start_kill() {
             Ok(()) => child.wait().await,
             Err(error) => Err(error),
         },
@@ -552,7 +513,7 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
     let mut reader = BufReader::new(from);
     let mut line = Vec::new();
     while let Ok(1..) = reader.read_until(b'\n', &mut line).await {
-        say(
+        write_line(
             &output,
             format!("{name} | {}", String::from_utf8_lossy(&line).trim_end()),
         );

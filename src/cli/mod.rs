@@ -24,7 +24,6 @@ pub(crate) mod top;
 mod url;
 
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -98,13 +97,16 @@ pub enum SurveyView {
 }
 
 /// Why a command line leads to no action: an error, or a request for help or the version.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Refusal {
     /// The settings are invalid.
-    Config(ConfigError),
+    #[error("{}", mistakes::wrong_setting(.0, "settings"))]
+    Config(#[from] ConfigError),
     /// A usage error, or a request for help or the version.
-    Usage(clap::Error),
+    #[error(transparent)]
+    Usage(#[from] clap::Error),
     /// Any other invalid argument, with its error message.
+    #[error("{0}")]
     Other(String),
 }
 
@@ -125,31 +127,9 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Config(error) => f.write_str(&mistakes::wrong_setting(error, "settings")),
-            Refusal::Usage(error) => error.fmt(f),
-            Refusal::Other(why) => f.write_str(why),
-        }
-    }
-}
-
-impl From<ConfigError> for Refusal {
-    fn from(error: ConfigError) -> Refusal {
-        Refusal::Config(error)
-    }
-}
-
 impl From<TlsError> for Refusal {
     fn from(error: TlsError) -> Refusal {
         Refusal::Other(error.to_string())
-    }
-}
-
-impl From<clap::Error> for Refusal {
-    fn from(error: clap::Error) -> Refusal {
-        Refusal::Usage(error)
     }
 }
 
@@ -181,11 +161,7 @@ pub fn read(
         Some(("local", matches)) => {
             let mut words = directives(matches);
             let tls = take_flag(&mut words, "--tls");
-            let nodes = if words.first().is_some_and(|word| !word.starts_with("--")) {
-                words.remove(0)
-            } else {
-                "3".into()
-            };
+            let nodes = take_positional(&mut words).unwrap_or_else(|| "3".into());
             let nodes = nodes
                 .parse()
                 .ok()
@@ -239,29 +215,20 @@ pub fn read(
                 .then(|| export::ExportOptions::take(&mut flags))
                 .transpose()?;
             let order = orders::is_one(name).then(|| orders::Order::take(name, &mut flags));
-            let count = flags.len();
-            flags.retain(|word| name != "status" || word != "--json");
+
             let view = match name {
-                "status" if flags.len() < count => SurveyView::Json,
+                "status" if take_flag(&mut flags, "--json") => SurveyView::Json,
                 "status" => SurveyView::Status,
                 "top" => SurveyView::Top,
                 _ => SurveyView::Doctor,
             };
             mistakes::check_no_stray_word(name, &flags)?;
-            let settings = Sources {
-                environment: around.environment,
-                flags,
-                ..Sources::default()
-            }
-            .load()
-            .map_err(|error| Refusal::Other(mistakes::wrong_setting(&error, name)))?;
+            let settings = Sources::load_flags(&around.environment, &flags)
+                .map_err(|error| Refusal::Other(mistakes::wrong_setting(&error, name)))?;
             mistakes::check_hosts(&settings.config())?;
-            let entrance = survey::Entrance::of(&settings.config(), tls)?;
-            let mut entrance = survey::Entrance {
-                user,
-                password: entrance.password.or(password),
-                ..entrance
-            };
+            let mut entrance = survey::Entrance::of(&settings.config(), tls)?;
+            entrance.user = user;
+            entrance.password = entrance.password.or(password);
             if let Some(url) = url {
                 url.apply(&mut entrance);
             }
@@ -312,6 +279,11 @@ fn take_flag(words: &mut Vec<String>, flag: &str) -> bool {
     words.extract_if(.., |word| word == flag).count() > 0
 }
 
+/// Removes and returns the first argument, unless it is a flag.
+fn take_positional(words: &mut Vec<String>) -> Option<String> {
+    (!words.first()?.starts_with("--")).then(|| words.remove(0))
+}
+
 /// Removes `flag` and its value from `words`, and returns the value.
 fn take_value(words: &mut Vec<String>, flag: &str) -> Option<String> {
     let at = words.windows(2).position(|pair| pair[0] == flag)?;
@@ -320,10 +292,9 @@ fn take_value(words: &mut Vec<String>, flag: &str) -> Option<String> {
 
 /// Removes and parses the optional leading timeout argument, in seconds.
 fn take_seconds(words: &mut Vec<String>) -> Result<Duration, Refusal> {
-    if words.first().is_none_or(|word| word.starts_with("--")) {
+    let Some(word) = take_positional(words) else {
         return Ok(WAIT);
-    }
-    let word = words.remove(0);
+    };
     let why = |_| {
         Refusal::Other(format!(
             "redynamo wait: '{word}' is not a number of seconds"
@@ -342,12 +313,7 @@ fn shown(flag: &str) -> Refusal {
 
 fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, Refusal> {
     let mut words = directives(matches);
-    let mut check = matches.get_flag("check-config");
-    words.retain(|word| {
-        let is_check = word == "--check-config";
-        check |= is_check;
-        !is_check
-    });
+    let check = take_flag(&mut words, "--check-config") || matches.get_flag("check-config");
     if let Some(flag) = ["--help", "-h", "--version", "-v"]
         .into_iter()
         .find(|flag| words.iter().any(|word| word == flag))
@@ -420,7 +386,12 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
         runtime.shutdown_background();
         shown
     });
-    match shown {
+    exit_code(shown)
+}
+
+/// Prints the error, if any, and returns the exit code for the outcome of a subcommand.
+fn exit_code(outcome: Result<bool, impl std::fmt::Display>) -> ExitCode {
+    match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -430,7 +401,7 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
     }
 }
 
-/// Whether nothing is bad.
+/// Prints the state of the cluster, and returns whether it has no serious problem.
 async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<bool> {
     if view == SurveyView::Top {
         if !std::io::stdout().is_terminal() {

@@ -140,12 +140,12 @@ impl Order {
             .iter()
             .position(|word| word.starts_with("--"))
             .unwrap_or(words.len());
-        let said = |flag: &str| words.iter().skip(own).any(|word| word == flag);
+        let has_flag = |flag: &str| words.iter().skip(own).any(|word| word == flag);
         let mut order = Order {
             words: vec![name.to_owned()],
-            yes: said("--yes"),
-            partial: said("--partial"),
-            json: said("--json"),
+            yes: has_flag("--yes"),
+            partial: has_flag("--partial"),
+            json: has_flag("--json"),
         };
         order.words.extend(words.drain(..own));
         // For backup and restore, `--partial` is an alias of the `partial` argument.
@@ -169,14 +169,7 @@ impl Order {
                 _ => error,
             })
         });
-        match given {
-            Ok(true) => ExitCode::SUCCESS,
-            Ok(false) => ExitCode::FAILURE,
-            Err(error) => {
-                eprint_line(self.complaint(&error));
-                ExitCode::FAILURE
-            }
-        }
+        super::exit_code(given.map_err(|error| self.complaint(&error)))
     }
 
     /// Formats an error, adding the subcommand's usage to a syntax error.
@@ -222,13 +215,8 @@ impl Order {
             }
             ["scrub", ..] => Err(io::Error::other("redynamo scrub")),
             ["layout", "commit"] => {
-                self.change(
-                    client,
-                    entrance,
-                    &["DYNAMO.LAYOUT", "PLAN"],
-                    &["DYNAMO.LAYOUT", "COMMIT"],
-                )
-                .await
+                let [plan, commit] = ["PLAN", "COMMIT"].map(|verb| ["DYNAMO.LAYOUT", verb]);
+                self.change(client, entrance, &plan, &commit).await
             }
             ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
                 "specify a backup name, such as 'nightly'; the directory or bucket comes from the nodes' setting backup-location",

@@ -382,10 +382,7 @@ impl Detector {
 
     /// Returns the time since `node` last replied; `None` if it never did or is known to be down.
     pub(crate) fn silence(&self, node: NodeId, now: Duration) -> Option<Duration> {
-        self.peers
-            .get(&node)
-            .and_then(|peer| peer.at)
-            .map(|at| now.saturating_sub(at))
+        Some(now.saturating_sub(self.peers.get(&node)?.at?))
     }
 
     /// Returns -log10 of the probability that a live `node` stays silent this long.
@@ -409,30 +406,19 @@ impl Detector {
     pub(crate) fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
         let fresh =
             |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
-        let testimony = self
-            .peers
-            .get(&node)
-            .map(|peer| &peer.testimony)
-            .into_iter()
-            .flatten();
-        let witnessed: Vec<(NodeId, bool)> = testimony
-            .filter(|(_, (at, _))| fresh(*at))
-            .map(|(witness, (_, reached))| (*witness, *reached))
-            .collect();
-        let who = |wanted: bool| {
-            witnessed
-                .iter()
-                .filter(move |(_, reached)| *reached == wanted)
-                .map(|(witness, _)| *witness)
-        };
-        let reached_by: Vec<_> = who(true).collect();
-        let missed_by: Vec<_> = who(false).collect();
-        let verdict = if self.is_live(node, now) {
-            if self.is_suspect(node, now) {
-                Verdict::Suspect
-            } else {
-                Verdict::Live
+        let (mut reached_by, mut missed_by) = (Vec::new(), Vec::new());
+        let peer = self.peers.get(&node);
+        for (witness, (at, reached)) in peer.into_iter().flat_map(|peer| &peer.testimony) {
+            match (fresh(*at), reached) {
+                (true, true) => reached_by.push(*witness),
+                (true, false) => missed_by.push(*witness),
+                (false, _) => {}
             }
+        }
+        let verdict = if self.is_suspect(node, now) {
+            Verdict::Suspect
+        } else if self.is_live(node, now) {
+            Verdict::Live
         } else if !reached_by.is_empty() {
             Verdict::Cut
         } else if !missed_by.is_empty() {

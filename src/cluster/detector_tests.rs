@@ -150,7 +150,7 @@ fn two_send_failures_or_a_refused_connection_mark_a_peer_down() {
     assert_eq!(
         detector.health(NODE),
         Health::default(),
-        "who starts anew has yet to say how it is"
+        "a restarted node has not reported its health yet"
     );
     detector.refused(NODE, at(1_261));
     assert!(!detector.is_live(NODE, at(1_261)));
@@ -200,7 +200,7 @@ fn indirect_probes_distinguish_partition_from_crash_without_changing_liveness() 
     assert_eq!(
         verdict(&detector, 20_000),
         Verdict::Away,
-        "what was said long ago is not said now"
+        "old reports expire"
     );
 }
 
@@ -239,7 +239,7 @@ fn peer_is_reached_through_a_relay_unless_it_just_refused_a_connection() {
     [NODE, other]
         .iter()
         .for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
-    assert_eq!(way(&detector, 1_000), None, "nobody has said anything");
+    assert_eq!(way(&detector, 1_000), None, "no node has reported yet");
     detector.note_misses(third, at(1_000), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_000),

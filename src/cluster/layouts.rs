@@ -44,7 +44,7 @@ pub struct Layouts {
 }
 
 /// A member's requested placement in the next layout.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct StagedPlace {
     /// The version of the request, incremented with every request about this member.
     decision: u64,
@@ -151,19 +151,11 @@ impl Layouts {
         out.put_u8(self.change.is_some().into());
         self.change.iter().for_each(|change| change.put(out));
         put_varint(out, self.edits.len() as u64);
-        for (
-            id,
-            StagedPlace {
-                decision,
-                place,
-                leaves,
-            },
-        ) in &self.edits
-        {
+        for (id, edit) in &self.edits {
             out.put_u64(id.0);
-            put_varint(out, *decision);
-            out.put_u8(u8::from(place.is_some()) | u8::from(*leaves) << 1);
-            if let Some(Placement { weight, zone }) = place {
+            put_varint(out, edit.decision);
+            out.put_u8(u8::from(edit.place.is_some()) | u8::from(edit.leaves) << 1);
+            if let Some(Placement { weight, zone }) = &edit.place {
                 put_varint(out, (*weight).into());
                 put_bytes(out, zone.as_bytes());
             }
@@ -421,20 +413,9 @@ impl Membership {
     }
 
     fn decide(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
-        let decision = self
-            .layouts
-            .edits
-            .get(&id)
-            .map_or(0, |edit| edit.decision)
-            .saturating_add(1);
-        self.layouts.edits.insert(
-            id,
-            StagedPlace {
-                decision,
-                place,
-                leaves,
-            },
-        );
+        let edit = self.layouts.edits.entry(id).or_default();
+        edit.decision = edit.decision.saturating_add(1);
+        (edit.place, edit.leaves) = (place, leaves);
     }
 
     /// Returns a member's state, taking a requested departure into account.
@@ -451,27 +432,16 @@ impl Membership {
         }
     }
 
-    /// Wishes another N.
+    /// Stages the cluster's replication factor.
     pub fn stage_replicas(&mut self, replicas: u8) {
-        let decision = self
-            .layouts
-            .replicas
-            .map_or(0, |(decision, _)| decision)
-            .saturating_add(1);
-        self.layouts.replicas = Some((decision, replicas));
+        let staged = self.layouts.replicas.get_or_insert_default();
+        *staged = (staged.0.saturating_add(1), replicas);
     }
 
     /// Stages a replication factor for one database; `None` removes the override.
     pub(crate) fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
-        let decision = self
-            .layouts
-            .own_replicas
-            .get(&db)
-            .map_or(0, |(decision, _)| *decision)
-            .saturating_add(1);
-        self.layouts
-            .own_replicas
-            .insert(db, (decision, replicas.unwrap_or(0)));
+        let staged = self.layouts.own_replicas.entry(db).or_default();
+        *staged = (staged.0.saturating_add(1), replicas.unwrap_or(0));
     }
 
     /// Returns the nodes that block the layout change: members that have not reached the required phase, or new owners that are

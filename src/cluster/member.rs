@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::layouts::Layouts;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
+use crate::config::join_port;
 use crate::ring::{Layout, Partitions};
 
 /// The membership encoding version. Format 1 lacks member lengths, features and states, 2 lacks layouts, and 3 lacks per-database
@@ -241,7 +242,7 @@ impl Member {
 
     /// Returns `host:peer-port`.
     pub(crate) fn peer_addr(&self) -> String {
-        join_host(&self.host, self.peer_port)
+        join_port(&self.host, self.peer_port)
     }
 
     /// Returns `host:cluster-port` without IPv6 brackets (`::1:7002`), as Redis does. Cluster clients split at the last colon.
@@ -264,15 +265,7 @@ impl Member {
 
     /// Returns `host:port`.
     pub(crate) fn client_addr(&self) -> String {
-        join_host(&self.host, self.port)
-    }
-}
-
-fn join_host(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
+        join_port(&self.host, self.port)
     }
 }
 
@@ -348,10 +341,8 @@ impl Membership {
 
     /// Returns a digest with which nodes compare their membership and layout.
     pub fn digest(&self, layout: &Layout) -> Digest {
-        let mut out = Vec::new();
-        self.put(&mut out);
         Digest {
-            members: xxh3_64(&out),
+            members: xxh3_64(&self.encode()),
             layout_version: layout.version(),
             layout: layout.hash(),
         }

@@ -84,14 +84,6 @@ impl SlotMap {
             .filter(|range| range.first <= slot)
             .map(|range| range.node)
     }
-
-    /// Returns the number of slots that are assigned to a node.
-    pub(crate) fn covered(&self) -> usize {
-        self.ranges
-            .iter()
-            .map(|range| usize::from(range.last - range.first) + 1)
-            .sum()
-    }
 }
 
 fn hash_of(ranges: &[SlotRange], nodes: &BTreeMap<NodeId, Standing>) -> u64 {

@@ -252,8 +252,7 @@ impl ClusterView {
         let counts = |node: &NodeId| view.counts(*node);
         ClusterView {
             is_sole_everywhere,
-            has_steps: !is_sole_everywhere
-                && view.nodes.keys().all(|node| view.can(*node, super::STEPS)),
+            has_steps: !is_sole_everywhere && view.all_can(super::STEPS),
             is_whole: !view.epoch.is_changing()
                 && view.ring.preference(Partition(0)).iter().all(counts),
             sole,
@@ -497,15 +496,10 @@ impl ClusterView {
 
     /// Returns whether this node is the only replica of a region.
     pub(crate) fn is_sole(&self, region: Region) -> bool {
-        match self
-            .sole
-            .get(usize::from(region.partition.0))
-            .copied()
-            .unwrap_or(0)
-        {
-            0 => false,
-            u8::MAX => true,
-            most => self.ring.owner_count(region) <= usize::from(most),
+        match self.sole.get(usize::from(region.partition.0)).copied() {
+            None | Some(0) => false,
+            Some(u8::MAX) => true,
+            Some(most) => self.ring.owner_count(region) <= usize::from(most),
         }
     }
 
@@ -521,9 +515,7 @@ impl ClusterView {
 
     /// Whether all members can store JSON documents and Bloom filters.
     pub(crate) fn has_module_types(&self) -> bool {
-        self.nodes
-            .keys()
-            .all(|node| self.can(*node, super::member::MODULE_TYPES))
+        self.all_can(super::member::MODULE_TYPES)
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.

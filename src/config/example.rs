@@ -67,7 +67,7 @@ mod tests {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("redynamo.conf");
         if std::fs::read_to_string(&path).unwrap_or_default() != render() {
             std::fs::write(&path, render()).unwrap();
-            panic!("redynamo.conf was not up to date; it is now: look at it and commit it");
+            panic!("redynamo.conf was not up to date; it has been rewritten: review and commit it");
         }
     }
 

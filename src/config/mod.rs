@@ -36,6 +36,7 @@ pub use backup::SharedLocation;
 pub(crate) use backup::{BackupConfig, BucketConfig};
 pub(crate) use cluster_values::{ClusterValues, SettingRecord, SettingText};
 pub(crate) use error::{ConfigError, Origin, nearest_of};
+pub(crate) use overview::join_port;
 pub(crate) use proxies::Proxies;
 pub(crate) use role::RoleSource;
 pub use settings::Settings;

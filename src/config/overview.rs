@@ -143,7 +143,8 @@ fn addresses(bind: &[Bind], port: u16) -> String {
         .join(", ")
 }
 
-fn join_port(host: &str, port: u16) -> String {
+/// Formats `host:port`, with an IPv6 address in brackets.
+pub(crate) fn join_port(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {

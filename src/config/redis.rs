@@ -3,9 +3,7 @@
 //! would be dangerous to ignore are refused. Names, bounds and defaults are those of Redis 7.2.
 
 use super::special;
-use super::table::{
-    Directive, Meaning, Mutability, Mutability::Fixed, Mutability::Live, bytes, int, ours,
-};
+use super::table::{Directive, Meaning, Mutability, bytes, int, ours};
 use super::value::SettingKind;
 
 const INT: i128 = i32::MAX as i128;
@@ -37,275 +35,203 @@ const SANITIZE: &[&str] = &["no", "yes", "clients"];
 const SHUTDOWN: &[&str] = &["default", "save", "nosave", "now", "force"];
 
 /// Directives whose harmless value is accepted and whose other values are refused with a reason.
-pub(super) const REFUSED: &[Directive] = &[refused(
-    "replicaof",
-    SettingKind::Words(special::replica_of),
-    "",
-    Fixed,
-    "every node is the same here, none replicates another: use 'join host:peer-port' to make a cluster",
-)
-.alias("slaveof")];
+pub(super) const REFUSED: &[Directive] = &[Directive {
+    meaning: Meaning::Refused,
+    doc: "every node is the same here, none replicates another: use 'join host:peer-port' to make a cluster",
+    ..ignored("replicaof", SettingKind::Words(special::replica_of), "")
+        .fixed()
+        .alias("slaveof")
+}];
 
 /// Directives that are accepted and ignored, sorted by name.
 pub(super) const IGNORED: &[Directive] = &[
-    ignored("active-defrag-cycle-max", int(1, 99), "25", Live),
-    ignored("active-defrag-cycle-min", int(1, 99), "1", Live),
-    ignored(
-        "active-defrag-ignore-bytes",
-        bytes(1, LONG),
-        "104857600",
-        Live,
-    ),
-    ignored("active-defrag-max-scan-fields", int(1, LONG), "1000", Live),
-    ignored("active-defrag-threshold-lower", int(0, 1000), "10", Live),
-    ignored("active-defrag-threshold-upper", int(0, 1000), "100", Live),
-    ignored("active-expire-effort", int(1, 10), "1", Live),
-    ignored("activedefrag", SettingKind::Bool, "no", Live),
-    ignored("activerehashing", SettingKind::Bool, "yes", Live),
-    ignored("always-show-logo", SettingKind::Bool, "no", Fixed),
-    hidden("aof-disable-auto-gc", SettingKind::Bool, "no", Live),
-    ignored(
-        "aof-rewrite-incremental-fsync",
-        SettingKind::Bool,
-        "yes",
-        Live,
-    ),
-    ignored("aof-timestamp-enabled", SettingKind::Bool, "no", Live),
-    ignored("aof-use-rdb-preamble", SettingKind::Bool, "yes", Live),
-    ignored("aof_rewrite_cpulist", SettingKind::Text, "", Fixed).alias("aof-rewrite-cpulist"),
-    ignored(
-        "auto-aof-rewrite-min-size",
-        bytes(0, LONG),
-        "67108864",
-        Live,
-    ),
-    ignored("auto-aof-rewrite-percentage", int(0, INT), "100", Live),
-    ignored("bgsave_cpulist", SettingKind::Text, "", Fixed).alias("bgsave-cpulist"),
-    ignored("bind-source-addr", SettingKind::Text, "", Live),
-    ignored("bio_cpulist", SettingKind::Text, "", Fixed).alias("bio-cpulist"),
+    ignored("active-defrag-cycle-max", int(1, 99), "25"),
+    ignored("active-defrag-cycle-min", int(1, 99), "1"),
+    ignored("active-defrag-ignore-bytes", bytes(1, LONG), "104857600"),
+    ignored("active-defrag-max-scan-fields", int(1, LONG), "1000"),
+    ignored("active-defrag-threshold-lower", int(0, 1000), "10"),
+    ignored("active-defrag-threshold-upper", int(0, 1000), "100"),
+    ignored("active-expire-effort", int(1, 10), "1"),
+    ignored("activedefrag", SettingKind::Bool, "no"),
+    ignored("activerehashing", SettingKind::Bool, "yes"),
+    ignored("always-show-logo", SettingKind::Bool, "no").fixed(),
+    hidden("aof-disable-auto-gc", SettingKind::Bool, "no"),
+    ignored("aof-rewrite-incremental-fsync", SettingKind::Bool, "yes"),
+    ignored("aof-timestamp-enabled", SettingKind::Bool, "no"),
+    ignored("aof-use-rdb-preamble", SettingKind::Bool, "yes"),
+    ignored("aof_rewrite_cpulist", SettingKind::Text, "")
+        .fixed()
+        .alias("aof-rewrite-cpulist"),
+    ignored("auto-aof-rewrite-min-size", bytes(0, LONG), "67108864"),
+    ignored("auto-aof-rewrite-percentage", int(0, INT), "100"),
+    ignored("bgsave_cpulist", SettingKind::Text, "")
+        .fixed()
+        .alias("bgsave-cpulist"),
+    ignored("bind-source-addr", SettingKind::Text, ""),
+    ignored("bio_cpulist", SettingKind::Text, "")
+        .fixed()
+        .alias("bio-cpulist"),
     ignored(
         "cluster-allow-pubsubshard-when-down",
         SettingKind::Bool,
         "yes",
-        Live,
     ),
-    ignored(
-        "cluster-allow-reads-when-down",
-        SettingKind::Bool,
-        "no",
-        Live,
-    ),
-    ignored(
-        "cluster-allow-replica-migration",
-        SettingKind::Bool,
-        "yes",
-        Live,
-    ),
-    ignored("cluster-announce-bus-port", int(0, 65535), "0", Live),
+    ignored("cluster-allow-reads-when-down", SettingKind::Bool, "no"),
+    ignored("cluster-allow-replica-migration", SettingKind::Bool, "yes"),
+    ignored("cluster-announce-bus-port", int(0, 65535), "0"),
     ignored(
         "cluster-announce-hostname",
         SettingKind::Words(special::host_name),
         "",
-        Live,
     ),
-    ignored(
-        "cluster-announce-human-nodename",
-        SettingKind::Text,
-        "",
-        Live,
-    ),
-    ignored("cluster-announce-tls-port", int(0, 65535), "0", Live),
-    ignored(
-        "cluster-config-file",
-        SettingKind::Text,
-        "nodes.conf",
-        Fixed,
-    ),
-    ignored("cluster-enabled", SettingKind::Bool, "no", Fixed),
-    ignored("cluster-link-sendbuf-limit", bytes(0, UNSIGNED), "0", Live),
-    ignored("cluster-migration-barrier", int(0, INT), "1", Live),
-    ignored("cluster-node-timeout", int(0, LONG), "15000", Live),
-    hidden("cluster-ping-interval", int(0, LONG), "0", Live),
+    ignored("cluster-announce-human-nodename", SettingKind::Text, ""),
+    ignored("cluster-announce-tls-port", int(0, 65535), "0"),
+    ignored("cluster-config-file", SettingKind::Text, "nodes.conf").fixed(),
+    ignored("cluster-enabled", SettingKind::Bool, "no").fixed(),
+    ignored("cluster-link-sendbuf-limit", bytes(0, UNSIGNED), "0"),
+    ignored("cluster-migration-barrier", int(0, INT), "1"),
+    ignored("cluster-node-timeout", int(0, LONG), "15000"),
+    hidden("cluster-ping-interval", int(0, LONG), "0"),
     ignored(
         "cluster-preferred-endpoint-type",
         SettingKind::Choice(ENDPOINT),
         "ip",
-        Live,
     ),
-    ignored("cluster-replica-no-failover", SettingKind::Bool, "no", Live)
+    ignored("cluster-replica-no-failover", SettingKind::Bool, "no")
         .alias("cluster-slave-no-failover"),
-    ignored("cluster-replica-validity-factor", int(0, INT), "10", Live)
+    ignored("cluster-replica-validity-factor", int(0, INT), "10")
         .alias("cluster-slave-validity-factor"),
-    ignored(
-        "cluster-require-full-coverage",
-        SettingKind::Bool,
-        "yes",
-        Live,
-    ),
-    ignored("crash-log-enabled", SettingKind::Bool, "yes", Live),
-    ignored("crash-memcheck-enabled", SettingKind::Bool, "yes", Live),
-    ignored("disable-thp", SettingKind::Bool, "yes", Fixed),
-    ignored("dynamic-hz", SettingKind::Bool, "yes", Live),
+    ignored("cluster-require-full-coverage", SettingKind::Bool, "yes"),
+    ignored("crash-log-enabled", SettingKind::Bool, "yes"),
+    ignored("crash-memcheck-enabled", SettingKind::Bool, "yes"),
+    ignored("disable-thp", SettingKind::Bool, "yes").fixed(),
+    ignored("dynamic-hz", SettingKind::Bool, "yes"),
     ignored(
         "enable-module-command",
         SettingKind::Choice(PROTECTED_ACTION),
         "no",
-        Fixed,
-    ),
+    )
+    .fixed(),
     ignored(
         "enable-protected-configs",
         SettingKind::Choice(PROTECTED_ACTION),
         "no",
-        Fixed,
-    ),
-    ignored("hll-sparse-max-bytes", bytes(0, LONG), "3000", Live),
-    ignored("hz", int(0, INT), "10", Live),
-    ignored("ignore-warnings", SettingKind::Text, "", Live),
-    ignored("io-threads-do-reads", SettingKind::Bool, "no", Fixed),
-    ignored("jemalloc-bg-thread", SettingKind::Bool, "yes", Live),
-    hidden("key-load-delay", int(-INT - 1, INT), "0", Live),
-    ignored("lazyfree-lazy-eviction", SettingKind::Bool, "no", Live),
-    ignored("lazyfree-lazy-expire", SettingKind::Bool, "no", Live),
-    ignored("lazyfree-lazy-server-del", SettingKind::Bool, "no", Live),
-    ignored("lazyfree-lazy-user-del", SettingKind::Bool, "no", Live),
-    ignored("lazyfree-lazy-user-flush", SettingKind::Bool, "no", Live),
-    ignored("list-compress-depth", int(0, INT), "0", Live),
-    ignored("list-max-listpack-size", int(-INT - 1, INT), "-2", Live)
-        .alias("list-max-ziplist-size"),
+    )
+    .fixed(),
+    ignored("hll-sparse-max-bytes", bytes(0, LONG), "3000"),
+    ignored("hz", int(0, INT), "10"),
+    ignored("ignore-warnings", SettingKind::Text, ""),
+    ignored("io-threads-do-reads", SettingKind::Bool, "no").fixed(),
+    ignored("jemalloc-bg-thread", SettingKind::Bool, "yes"),
+    hidden("key-load-delay", int(-INT - 1, INT), "0"),
+    ignored("lazyfree-lazy-eviction", SettingKind::Bool, "no"),
+    ignored("lazyfree-lazy-expire", SettingKind::Bool, "no"),
+    ignored("lazyfree-lazy-server-del", SettingKind::Bool, "no"),
+    ignored("lazyfree-lazy-user-del", SettingKind::Bool, "no"),
+    ignored("lazyfree-lazy-user-flush", SettingKind::Bool, "no"),
+    ignored("list-compress-depth", int(0, INT), "0"),
+    ignored("list-max-listpack-size", int(-INT - 1, INT), "-2").alias("list-max-ziplist-size"),
     hidden(
         "loading-process-events-interval-bytes",
         int(1024, INT),
         "2097152",
-        Live,
     ),
-    ignored("locale-collate", SettingKind::Text, "", Live),
-    ignored("masterauth", SettingKind::Text, "", Live)
+    ignored("locale-collate", SettingKind::Text, ""),
+    ignored("masterauth", SettingKind::Text, "")
         .alias("primaryauth")
         .concealed(),
-    ignored("masteruser", SettingKind::Text, "", Live)
+    ignored("masteruser", SettingKind::Text, "")
         .redacted()
         .alias("primaryuser"),
-    ignored("maxmemory-clients", SettingKind::BytesOrPercent, "0", Live),
-    ignored("maxmemory-eviction-tenacity", int(0, 100), "10", Live),
-    ignored("min-replicas-max-lag", int(0, INT), "10", Live).alias("min-slaves-max-lag"),
-    ignored("min-replicas-to-write", int(0, INT), "0", Live).alias("min-slaves-to-write"),
-    ignored("no-appendfsync-on-rewrite", SettingKind::Bool, "no", Live),
-    ignored("oom-score-adj", SettingKind::Choice(OOM_ADJUST), "no", Live),
+    ignored("maxmemory-clients", SettingKind::BytesOrPercent, "0"),
+    ignored("maxmemory-eviction-tenacity", int(0, 100), "10"),
+    ignored("min-replicas-max-lag", int(0, INT), "10").alias("min-slaves-max-lag"),
+    ignored("min-replicas-to-write", int(0, INT), "0").alias("min-slaves-to-write"),
+    ignored("no-appendfsync-on-rewrite", SettingKind::Bool, "no"),
+    ignored("oom-score-adj", SettingKind::Choice(OOM_ADJUST), "no"),
     ignored(
         "oom-score-adj-values",
         SettingKind::Words(special::oom_scores),
         "0 200 800",
-        Live,
     ),
     ignored(
         "proc-title-template",
         SettingKind::Text,
         "{title} {listen-addr} {server-mode}",
-        Live,
     ),
     ignored(
         "propagation-error-behavior",
         SettingKind::Choice(PROPAGATION),
         "ignore",
-        Live,
     ),
-    ignored("rdb-del-sync-files", SettingKind::Bool, "no", Live),
-    hidden("rdb-key-save-delay", int(-INT - 1, INT), "0", Live),
-    ignored("rdb-save-incremental-fsync", SettingKind::Bool, "yes", Live),
-    ignored("rdbchecksum", SettingKind::Bool, "yes", Fixed),
-    ignored("rdbcompression", SettingKind::Bool, "yes", Live),
-    ignored("repl-backlog-size", bytes(1, LONG), "1048576", Live),
-    ignored("repl-backlog-ttl", int(0, LONG), "3600", Live),
-    ignored("repl-disable-tcp-nodelay", SettingKind::Bool, "no", Live),
+    ignored("rdb-del-sync-files", SettingKind::Bool, "no"),
+    hidden("rdb-key-save-delay", int(-INT - 1, INT), "0"),
+    ignored("rdb-save-incremental-fsync", SettingKind::Bool, "yes"),
+    ignored("rdbchecksum", SettingKind::Bool, "yes").fixed(),
+    ignored("rdbcompression", SettingKind::Bool, "yes"),
+    ignored("repl-backlog-size", bytes(1, LONG), "1048576"),
+    ignored("repl-backlog-ttl", int(0, LONG), "3600"),
+    ignored("repl-disable-tcp-nodelay", SettingKind::Bool, "no"),
     ignored(
         "repl-diskless-load",
         SettingKind::Choice(DISKLESS_LOAD),
         "disabled",
-        Live,
     ),
-    ignored("repl-diskless-sync", SettingKind::Bool, "yes", Live),
-    ignored("repl-diskless-sync-delay", int(0, INT), "5", Live),
-    ignored("repl-diskless-sync-max-replicas", int(0, INT), "0", Live),
-    ignored("repl-ping-replica-period", int(1, INT), "10", Live).alias("repl-ping-slave-period"),
-    ignored("repl-timeout", int(1, INT), "60", Live),
-    ignored("replica-announce-ip", SettingKind::Text, "", Live).alias("slave-announce-ip"),
-    ignored("replica-announce-port", int(0, 65535), "0", Live).alias("slave-announce-port"),
-    ignored("replica-announced", SettingKind::Bool, "yes", Live),
-    ignored(
-        "replica-ignore-disk-write-errors",
-        SettingKind::Bool,
-        "no",
-        Live,
-    ),
-    ignored("replica-ignore-maxmemory", SettingKind::Bool, "yes", Live)
-        .alias("slave-ignore-maxmemory"),
-    ignored("replica-lazy-flush", SettingKind::Bool, "no", Live).alias("slave-lazy-flush"),
-    ignored("replica-priority", int(0, INT), "100", Live).alias("slave-priority"),
-    ignored("replica-read-only", SettingKind::Bool, "yes", Live).alias("slave-read-only"),
-    ignored("replica-serve-stale-data", SettingKind::Bool, "yes", Live)
-        .alias("slave-serve-stale-data"),
-    ignored(
-        "sanitize-dump-payload",
-        SettingKind::Choice(SANITIZE),
-        "no",
-        Live,
-    ),
+    ignored("repl-diskless-sync", SettingKind::Bool, "yes"),
+    ignored("repl-diskless-sync-delay", int(0, INT), "5"),
+    ignored("repl-diskless-sync-max-replicas", int(0, INT), "0"),
+    ignored("repl-ping-replica-period", int(1, INT), "10").alias("repl-ping-slave-period"),
+    ignored("repl-timeout", int(1, INT), "60"),
+    ignored("replica-announce-ip", SettingKind::Text, "").alias("slave-announce-ip"),
+    ignored("replica-announce-port", int(0, 65535), "0").alias("slave-announce-port"),
+    ignored("replica-announced", SettingKind::Bool, "yes"),
+    ignored("replica-ignore-disk-write-errors", SettingKind::Bool, "no"),
+    ignored("replica-ignore-maxmemory", SettingKind::Bool, "yes").alias("slave-ignore-maxmemory"),
+    ignored("replica-lazy-flush", SettingKind::Bool, "no").alias("slave-lazy-flush"),
+    ignored("replica-priority", int(0, INT), "100").alias("slave-priority"),
+    ignored("replica-read-only", SettingKind::Bool, "yes").alias("slave-read-only"),
+    ignored("replica-serve-stale-data", SettingKind::Bool, "yes").alias("slave-serve-stale-data"),
+    ignored("sanitize-dump-payload", SettingKind::Choice(SANITIZE), "no"),
     ignored(
         "save",
         SettingKind::Words(special::save),
         "3600 1 300 100 60 10000",
-        Live,
     )
     .accumulates()
     .may_be_bare()
     .words_per_line(2),
-    ignored("server_cpulist", SettingKind::Text, "", Fixed).alias("server-cpulist"),
-    ignored("set-proc-title", SettingKind::Bool, "yes", Fixed),
+    ignored("server_cpulist", SettingKind::Text, "")
+        .fixed()
+        .alias("server-cpulist"),
+    ignored("set-proc-title", SettingKind::Bool, "yes").fixed(),
     ignored(
         "shutdown-on-sigint",
         SettingKind::Flags(SHUTDOWN),
         "default",
-        Live,
     ),
     ignored(
         "shutdown-on-sigterm",
         SettingKind::Flags(SHUTDOWN),
         "default",
-        Live,
     ),
-    ignored("socket-mark-id", int(0, UINT), "0", Fixed),
-    ignored(
-        "stop-writes-on-bgsave-error",
-        SettingKind::Bool,
-        "yes",
-        Live,
-    ),
-    ignored("stream-node-max-bytes", bytes(0, LONG), "4096", Live),
-    ignored("syslog-enabled", SettingKind::Bool, "no", Fixed),
-    ignored(
-        "syslog-facility",
-        SettingKind::Choice(FACILITY),
-        "local0",
-        Fixed,
-    ),
-    ignored("syslog-ident", SettingKind::Text, "redis", Fixed),
-    ignored("tls-dh-params-file", SettingKind::Text, "", Live),
-    ignored("tls-replication", SettingKind::Bool, "no", Live),
-    hidden("use-exit-on-panic", SettingKind::Bool, "no", Live),
-    hidden("watchdog-period", int(0, INT), "0", Live),
+    ignored("socket-mark-id", int(0, UINT), "0").fixed(),
+    ignored("stop-writes-on-bgsave-error", SettingKind::Bool, "yes"),
+    ignored("stream-node-max-bytes", bytes(0, LONG), "4096"),
+    ignored("syslog-enabled", SettingKind::Bool, "no").fixed(),
+    ignored("syslog-facility", SettingKind::Choice(FACILITY), "local0").fixed(),
+    ignored("syslog-ident", SettingKind::Text, "redis").fixed(),
+    ignored("tls-dh-params-file", SettingKind::Text, ""),
+    ignored("tls-replication", SettingKind::Bool, "no"),
+    hidden("use-exit-on-panic", SettingKind::Bool, "no"),
+    hidden("watchdog-period", int(0, INT), "0"),
 ];
 
-const fn ignored(
-    name: &'static str,
-    kind: SettingKind,
-    default: &'static str,
-    change: Mutability,
-) -> Directive {
+const fn ignored(name: &'static str, kind: SettingKind, default: &'static str) -> Directive {
     let doc = "A Redis directive that has no effect in redynamo.";
     Directive {
         meaning: Meaning::Ignored,
         doc,
-        ..ours(name, kind, default, change)
+        ..ours(name, kind, default, Mutability::Live)
     }
 }
 
@@ -314,24 +240,17 @@ pub(super) const fn hidden(
     name: &'static str,
     kind: SettingKind,
     default: &'static str,
-    change: Mutability,
 ) -> Directive {
     Directive {
         hidden: true,
-        ..ignored(name, kind, default, change)
+        ..ignored(name, kind, default)
     }
 }
 
-const fn refused(
-    name: &'static str,
-    kind: SettingKind,
-    default: &'static str,
-    change: Mutability,
-    why: &'static str,
-) -> Directive {
-    Directive {
-        meaning: Meaning::Refused,
-        doc: why,
-        ..ignored(name, kind, default, change)
+impl Directive {
+    /// Makes `CONFIG SET` refuse to change the directive.
+    pub(super) const fn fixed(mut self) -> Directive {
+        self.change = Mutability::Fixed;
+        self
     }
 }

@@ -229,12 +229,6 @@ impl Settings {
         changed
     }
 
-    /// Resets a setting to its default, with the checks of [`Settings::set`].
-    pub(crate) fn reset(&self, name: &str) -> Result<(), String> {
-        let directive = table::find(name).ok_or_else(|| unknown(name))?;
-        self.set(&[(directive.name, directive.default)]).map(drop)
-    }
-
     /// `CONFIG REWRITE`: writes what differs from the defaults into the file that the node was started with, keeping
     /// its comments and order. The error is Redis' reply.
     pub(crate) fn rewrite(&self, users: &Declared) -> Result<(), String> {
@@ -308,13 +302,10 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     pairs: &'v [(N, V)],
     values: &Values,
 ) -> Result<Vec<Assignment<'v>>, String> {
-    let names: Vec<_> = pairs
-        .iter()
-        .map(|(name, _)| String::from_utf8_lossy(name.as_ref()))
-        .collect();
     let mut resolved: Vec<Assignment<'_>> = Vec::with_capacity(pairs.len());
     let mut refused = None;
-    for (name, (_, value)) in names.iter().zip(pairs) {
+    for (name, value) in pairs {
+        let name = &*String::from_utf8_lossy(name.as_ref());
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
         if (directive.change == Mutability::Fixed || directive.concealed)
             && shown(values, directive).as_bytes() == value.as_ref()
@@ -538,7 +529,7 @@ mod tests {
             settings.config().timeout,
             Some(std::time::Duration::from_secs(5))
         );
-        assert_eq!(settings.reset("timeout"), Ok(()));
+        assert_eq!(settings.set(&[("timeout", "0")]), Ok(vec!["timeout"]));
         assert_eq!(settings.config().timeout, None);
     }
 

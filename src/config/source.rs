@@ -29,6 +29,19 @@ pub struct Sources {
 }
 
 impl Sources {
+    /// Loads settings from the environment and flags alone.
+    pub(crate) fn load_flags(
+        environment: &[(String, String)],
+        flags: &[String],
+    ) -> Result<Settings, ConfigError> {
+        let sources = Sources {
+            environment: environment.to_vec(),
+            flags: flags.to_vec(),
+            ..Sources::default()
+        };
+        sources.load()
+    }
+
     /// Reads all sources, failing at the first invalid statement.
     pub fn load(self) -> Result<Settings, ConfigError> {
         let mut loader = Loader::default();
@@ -244,31 +257,20 @@ impl Loader {
             let is = |name: &str| table::variable_part(name) == part;
             let directive = table::all()
                 .find(|directive| is(directive.name) || directive.alias.is_some_and(is));
+            let statement = |name: &str| Statement {
+                origin: Origin::Environment(variable.clone()),
+                text: format!("{variable}={value}"),
+                words: vec![name.to_owned(), value.clone()],
+            };
             match directive {
                 Some(directive) if value.starts_with("tcp://") && !directive.concealed => {
                     self.notes.push(format!(
                         "{variable}={value} is a service link, not a setting: ignored"
                     ));
                 }
-                Some(directive) => {
-                    let words = vec![directive.name.to_owned(), value.clone()];
-                    let origin = Origin::Environment(variable.clone());
-                    statements.push(Statement::from_words(
-                        origin,
-                        format!("{variable}={value}"),
-                        words,
-                    ));
-                }
+                Some(directive) => statements.push(statement(directive.name)),
                 // `include` is not in the table of settings.
-                None if part == "INCLUDE" => {
-                    let origin = Origin::Environment(variable.clone());
-                    let words = vec!["include".to_owned(), value.clone()];
-                    statements.push(Statement::from_words(
-                        origin,
-                        format!("{variable}={value}"),
-                        words,
-                    ));
-                }
+                None if part == "INCLUDE" => statements.push(statement("include")),
                 None if part == DEFAULTS || variable.starts_with(super::HIDDEN_PREFIX) => {}
                 None => self.notes.push(format!(
                     "{variable} in the environment names no directive: ignored"

@@ -59,17 +59,11 @@ impl Statement {
 /// Parses a file into statements, expanding each `include` in place.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Statement>, ConfigError> {
     let text = read_file(path).map_err(|why| ConfigError {
-        origin: Origin::File {
-            path: path.to_owned(),
-            line: 0,
-        },
+        origin: line_of(path, 0),
         statement: String::new(),
         why,
     })?;
-    follow(parse(&text, &|line| Origin::File {
-        path: path.to_owned(),
-        line,
-    })?)
+    follow(parse(&text, &|line| line_of(path, line))?)
 }
 
 /// Parses the text read from standard input into statements.
@@ -107,10 +101,7 @@ fn take(
     }
     for path in expand(path) {
         let text = read_file(&path).map_err(|why| statement.wrong(why))?;
-        let included = parse(&text, &|line| Origin::File {
-            path: path.clone(),
-            line,
-        })?;
+        let included = parse(&text, &|line| line_of(&path, line))?;
         included
             .into_iter()
             .try_for_each(|statement| take(statement, depth + 1, followed))?;
@@ -162,11 +153,7 @@ fn parse(text: &str, origin: &dyn Fn(usize) -> Origin) -> Result<Vec<Statement>,
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let mut statement = Statement {
-            origin: origin(index + 1),
-            text: line.to_owned(),
-            words: Vec::new(),
-        };
+        let mut statement = Statement::from_words(origin(index + 1), line.to_owned(), Vec::new());
         if line.contains(char::REPLACEMENT_CHARACTER) {
             return Err(statement.wrong("Configuration line is not UTF-8 text"));
         }
@@ -225,6 +212,11 @@ fn entries(directory: &Path, name: &[u8]) -> Vec<PathBuf> {
         })
         .map(|entry| directory.join(entry))
         .collect()
+}
+
+fn line_of(path: &Path, line: usize) -> Origin {
+    let path = path.to_owned();
+    Origin::File { path, line }
 }
 
 #[cfg(test)]

@@ -59,6 +59,12 @@ impl Values {
             .map_err(|_| Unfit::new(name, "the number is too large for this machine"))
     }
 
+    /// Parses the whitespace-separated items of a list setting.
+    pub(super) fn list<T: std::str::FromStr>(&self, name: &'static str) -> Vec<T> {
+        let items = self.named(name).split_whitespace();
+        items.filter_map(|item| item.parse().ok()).collect()
+    }
+
     pub(super) fn yes(&self, name: &'static str) -> bool {
         self.named(name) == "yes"
     }

@@ -229,11 +229,7 @@ impl Config {
                 .filter(|mode| *mode != 0),
             sentinel_port: non_zero(values.number("sentinel-port")?),
             sentinel_password: values.secret("sentinel-requirepass"),
-            sentinel_names: values
-                .named("sentinel-master-name")
-                .split_whitespace()
-                .map(str::to_owned)
-                .collect(),
+            sentinel_names: values.list("sentinel-master-name"),
             peer_bind: peer_bind(values),
             peer_port: derived_port(values, "peer-port", base, PEER_PORT_OFFSET)?.unwrap_or(0),
             admin_port: match values.named("admin-port") {
@@ -249,11 +245,7 @@ impl Config {
             timeout: values.seconds("timeout")?,
             found_by_majority: values.yes("found-by-majority"),
             join_staged: values.yes("join-staged"),
-            join: values
-                .named("join")
-                .split_whitespace()
-                .map(str::to_owned)
-                .collect(),
+            join: values.list("join"),
             node_name: values
                 .optional("node-name")
                 .unwrap_or_else(|| format!("{}-{}", host_name(), base.unwrap_or(0))),
@@ -351,75 +343,41 @@ impl Config {
     /// Checks the constraints between settings.
     fn check(&self) -> Result<(), Unfit> {
         let n = self.replicas;
-        let fits = [
-            (
-                self.read_quorum <= n,
-                "read-quorum",
-                format!("the read quorum cannot exceed replicas ({n})"),
-            ),
-            (
-                self.write_quorum <= n,
-                "write-quorum",
-                format!("the write quorum cannot exceed replicas ({n})"),
-            ),
-            (
-                self.partitions.is_power_of_two(),
-                "partitions",
-                "must be a power of two".to_owned(),
-            ),
-            (
-                !self.bind.is_empty(),
-                "bind",
-                "at least one address is needed".to_owned(),
-            ),
-            (
-                is_name(&self.cluster_name),
-                "cluster-name",
-                NAME_RULE.to_owned(),
-            ),
-            (is_name(&self.node_name), "node-name", NAME_RULE.to_owned()),
-            (is_name(&self.zone), "zone", NAME_RULE.to_owned()),
+        let quorums = [
+            ("read-quorum", "read", self.read_quorum),
+            ("write-quorum", "write", self.write_quorum),
         ];
-        if let Some((_, name, why)) = fits.into_iter().find(|(fits, _, _)| !fits) {
-            return Err(Unfit::new(name, why));
+        for (name, kind, quorum) in quorums {
+            let why = format!("the {kind} quorum cannot exceed replicas ({n})");
+            require(quorum <= n, name, &why)?;
         }
-        self.check_database_quorums()?;
-        self.check_strict_databases()?;
+        let why = "must be a power of two";
+        require(self.partitions.is_power_of_two(), "partitions", why)?;
+        let why = "at least one address is needed";
+        require(!self.bind.is_empty(), "bind", why)?;
+        require(is_name(&self.cluster_name), "cluster-name", NAME_RULE)?;
+        require(is_name(&self.node_name), "node-name", NAME_RULE)?;
+        require(is_name(&self.zone), "zone", NAME_RULE)?;
+        // R and W are not checked against `replicas`, since a database may have its own N. A larger quorum means all owners.
+        for (db, ..) in &self.database_quorums {
+            self.check_database("database-quorum", *db)?;
+        }
+        if let StrictDatabases::These(named) = &self.strict_databases {
+            for db in named {
+                self.check_database("strict-databases", *db)?;
+            }
+        }
         if self.found_by_majority && self.join.is_empty() {
             let why = "found-by-majority needs the nodes of the cluster in 'join'";
-            return Err(Unfit::new("found-by-majority", why.to_owned()));
+            return Err(Unfit::new("found-by-majority", why));
         }
         self.check_ports()?;
         self.check_secret()
     }
 
-    fn check_database_quorums(&self) -> Result<(), Unfit> {
-        // R and W are not checked against `replicas`, since a database may have its own N. A larger quorum means all owners.
-        let databases = self.databases;
-        match self
-            .database_quorums
-            .iter()
-            .find(|(db, ..)| u32::from(*db) >= databases)
-        {
-            None => Ok(()),
-            Some((db, ..)) => {
-                let why = format!("there is no database {db}: databases is {databases}");
-                Err(Unfit::new("database-quorum", why))
-            }
-        }
-    }
-
-    fn check_strict_databases(&self) -> Result<(), Unfit> {
-        let StrictDatabases::These(named) = &self.strict_databases else {
-            return Ok(());
-        };
-        match named.iter().find(|db| u32::from(**db) >= self.databases) {
-            None => Ok(()),
-            Some(db) => {
-                let why = format!("there is no database {db}: databases is {}", self.databases);
-                Err(Unfit::new("strict-databases", why))
-            }
-        }
+    fn check_database(&self, name: &'static str, db: u8) -> Result<(), Unfit> {
+        let why = format!("there is no database {db}: databases is {}", self.databases);
+        require(u32::from(db) < self.databases, name, &why)
     }
 
     fn check_ports(&self) -> Result<(), Unfit> {
@@ -491,6 +449,10 @@ impl Config {
     }
 }
 
+fn require(holds: bool, name: &'static str, why: &str) -> Result<(), Unfit> {
+    holds.then_some(()).ok_or_else(|| Unfit::new(name, why))
+}
+
 const NAME_RULE: &str = "must be 1 to 128 letters, digits, '-', '_', '.' or ':'";
 
 fn is_name(text: &str) -> bool {
@@ -556,11 +518,7 @@ fn host_name() -> String {
 }
 
 fn database_quorums(values: &Values) -> Vec<(u8, u8, u8)> {
-    let numbers: Vec<u8> = values
-        .named("database-quorum")
-        .split_whitespace()
-        .filter_map(|word| word.parse().ok())
-        .collect();
+    let numbers: Vec<u8> = values.list("database-quorum");
     numbers
         .as_chunks()
         .0
@@ -572,12 +530,7 @@ fn database_quorums(values: &Values) -> Vec<(u8, u8, u8)> {
 fn strict_databases(values: &Values) -> StrictDatabases {
     match values.named("strict-databases") {
         "all" => StrictDatabases::All,
-        named => StrictDatabases::These(
-            named
-                .split_whitespace()
-                .filter_map(|word| word.parse().ok())
-                .collect(),
-        ),
+        _ => StrictDatabases::These(values.list("strict-databases")),
     }
 }
 

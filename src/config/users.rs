@@ -12,7 +12,7 @@ use crate::commands::acl::{Declared, User, is_word};
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
     pub(super) declared: Declared,
-    /// The same users as parsed under `acl-pubsub-default allchannels`, if that setting is absent.
+    /// The declared users as parsed under `acl-pubsub-default allchannels`, if that setting is absent.
     pub(super) with_all_channels: Option<Declared>,
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Network {
 #[derive(Debug)]
 struct Edge {
     to: usize,
-    room: u64,
+    capacity: u64,
     cost: i64,
 }
 
@@ -34,17 +34,17 @@ impl Network {
         Vertex(self.leaving.len() - 1)
     }
 
-    /// Adds an edge with capacity `room` and a `cost` per unit. A vertex's edges are tried in insertion order.
-    pub(super) fn pipe(&mut self, from: Vertex, to: Vertex, room: u64, cost: u32) -> Pipe {
+    /// Adds an edge with a `capacity` and a `cost` per unit. A vertex's edges are tried in insertion order.
+    pub(super) fn pipe(&mut self, from: Vertex, to: Vertex, capacity: u64, cost: u32) -> Pipe {
         let pipe = self.edges.len();
         self.edges.push(Edge {
             to: to.0,
-            room,
+            capacity,
             cost: i64::from(cost),
         });
         self.edges.push(Edge {
             to: from.0,
-            room: 0,
+            capacity: 0,
             cost: -i64::from(cost),
         });
         self.leaving[from.0].push(pipe);
@@ -54,7 +54,7 @@ impl Network {
 
     /// Returns the flow through an edge.
     pub(super) fn carried(&self, pipe: Pipe) -> u64 {
-        self.edges[pipe.0 ^ 1].room
+        self.edges[pipe.0 ^ 1].capacity
     }
 
     /// Computes a minimum-cost maximum flow from `source` to `sink`, and returns its value.
@@ -141,7 +141,7 @@ impl Network {
             }
             let untried = &self.leaving[at][tried[at]..];
             let climbs = |edge: &Edge| {
-                edge.room > 0
+                edge.capacity > 0
                     && levels[edge.to] == levels[at] + 1
                     && self.reduced(at, edge, potential) == 0
             };
@@ -160,12 +160,12 @@ impl Network {
     fn push(&mut self, path: &[usize]) -> u64 {
         let amount = path
             .iter()
-            .map(|&edge| self.edges[edge].room)
+            .map(|&edge| self.edges[edge].capacity)
             .min()
             .unwrap_or(0);
         for &edge in path {
-            self.edges[edge].room -= amount;
-            self.edges[edge ^ 1].room += amount;
+            self.edges[edge].capacity -= amount;
+            self.edges[edge ^ 1].capacity += amount;
         }
         amount
     }
@@ -174,7 +174,7 @@ impl Network {
         self.leaving[at]
             .iter()
             .map(|&edge| &self.edges[edge])
-            .filter(|edge| edge.room > 0)
+            .filter(|edge| edge.capacity > 0)
     }
 
     fn reduced(&self, from: usize, edge: &Edge, potential: &[i64]) -> i64 {

@@ -24,7 +24,6 @@ pub mod slot;
 mod golden;
 
 pub use self::layout::{Layout, LayoutMember};
-pub(crate) use self::layout::{Move, NodeShare};
 pub use self::partition::Partitions;
 pub use self::plan::plan;
 

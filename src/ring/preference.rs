@@ -78,10 +78,6 @@ impl Ring {
         self.layout.partitions()
     }
 
-    pub(crate) fn partition_of(&self, key: &[u8]) -> Partition {
-        self.partitions().of_key(key)
-    }
-
     /// Returns all members in order of preference for `partition`: its owners first. Empty if there is no such partition.
     pub fn preference(&self, partition: Partition) -> &[NodeId] {
         let members = self.layout.members().len();
@@ -167,26 +163,11 @@ impl Ring {
     }
 
     /// Returns the role of `node` for a region, or `None` if it is not a member.
-    pub(crate) fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
+    #[cfg(test)]
+    fn role(&self, region: Region, node: NodeId) -> Option<MemberRole> {
         self.roles(region)
             .find(|(other, _)| *other == node)
             .map(|(_, role)| role)
-    }
-
-    /// Returns the coordinator of `partition` according to `is_live`: the first live owner, or else the first live stand-in.
-    fn first_live(
-        &self,
-        partition: Partition,
-        is_live: impl Fn(NodeId) -> bool,
-    ) -> Option<(NodeId, MemberRole)> {
-        let live = |list: &[NodeId], role| {
-            list.iter()
-                .copied()
-                .find(|node| is_live(*node))
-                .map(|node| (node, role))
-        };
-        live(self.owners(partition), MemberRole::Owner)
-            .or_else(|| live(self.stand_ins(partition), MemberRole::StandIn))
     }
 }
 
@@ -402,26 +383,6 @@ mod tests {
     }
 
     #[test]
-    fn the_first_live_owner_coordinates_and_a_stand_in_only_when_no_owner_is_live() {
-        let members: Vec<_> = (1..=5).map(|id| member(id, 1, "a")).collect();
-        let ring = ring(&members, 3);
-        let partition = ring.partition_of(b"foo");
-        let list = ring.preference(partition).to_vec();
-        for dead in 0..=5 {
-            let role = if dead < 3 {
-                MemberRole::Owner
-            } else {
-                MemberRole::StandIn
-            };
-            let live = |node| !list[..dead].contains(&node);
-            assert_eq!(
-                ring.first_live(partition, live),
-                list.get(dead).map(|node| (*node, role))
-            );
-        }
-    }
-
-    #[test]
     fn lookups_of_unknown_nodes_and_partitions_return_nothing() {
         let ring = ring(&[member(1, 1, "a")], 3);
         assert_eq!(
@@ -430,6 +391,5 @@ mod tests {
         );
         assert_eq!(ring.role(region(Partition(0)), NodeId(2)), None);
         assert!(ring.preference(Partition(64)).is_empty());
-        assert_eq!(ring.first_live(Partition(64), |_| true), None);
     }
 }

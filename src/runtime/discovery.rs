@@ -124,9 +124,9 @@ async fn what_is_at(address: &str) -> Option<String> {
     let asking = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         stream.write_all(b"PING\r\n").await.ok()?;
-        let mut said = [0; 16];
-        let read = stream.read(&mut said).await.ok()?;
-        said.get(..read).and_then(|said| said.first().copied())
+        let mut reply = [0; 16];
+        let read = stream.read(&mut reply).await.ok()?;
+        reply.get(..read).and_then(|reply| reply.first().copied())
     };
     let port = match timeout(IDENTIFY_TIMEOUT, asking).await.ok()?? {
         b'+' | b'-' => "for clients",

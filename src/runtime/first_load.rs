@@ -43,11 +43,8 @@ pub struct OwnNode {
 
 impl OwnNode {
     fn beside(public: &Arc<Server>) -> Result<OwnNode, StartError> {
-        let sources = Sources {
-            flags: vec![format!("--databases={}", public.node().options().databases)],
-            ..Sources::default()
-        };
-        let settings = Arc::new(sources.load().map_err(StartError::because)?);
+        let flags = [format!("--databases={}", public.node().options().databases)];
+        let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::because)?);
         let server = Server::new(public.current().clone(), settings, Arc::default(), None);
         // Creating a server applies its settings to the node, so restore those of the public server.
         public.switch_to(public.node());

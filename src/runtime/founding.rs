@@ -5,7 +5,7 @@
 //! disk. The other members keep dialling its address, and name the member that they expect. A lone
 //! node that is addressed by its own name from another cluster stops serving: if it holds no data,
 //! it restarts and joins that cluster; otherwise it exits with advice. The same applies to a
-//! founder that is later told to join another cluster.
+//! founder that is later configured to join another cluster.
 //!
 //! With `found-by-majority`, a majority of the `join` list must explicitly report having no cluster. Only the first node of the
 //! list may create one, so two majorities cannot create two clusters.
@@ -13,9 +13,9 @@
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 
 use super::keeper::OpenStore;
 use super::meeting::Introduction;
@@ -39,24 +39,12 @@ pub(crate) struct ClusterClaim {
 
 /// The first report that this node is a member of another cluster. Clones share their state.
 #[derive(Clone, Default)]
-pub(crate) struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
+pub(crate) struct Claims(Arc<SetOnce<ClusterClaim>>);
 
 impl Claims {
     /// Records that another cluster claims this node. Only the first claim is kept.
     pub(crate) fn make(&self, claim: ClusterClaim) {
-        if self.0.0.set(claim).is_ok() {
-            self.0.1.notify_one();
-        }
-    }
-
-    /// Waits until another cluster claims this node as a member.
-    pub(crate) async fn made(&self) -> ClusterClaim {
-        loop {
-            if let Some(claim) = self.0.0.get() {
-                return claim.clone();
-            }
-            self.0.1.notified().await;
-        }
+        let _ = self.0.set(claim);
     }
 }
 
@@ -89,11 +77,7 @@ pub(crate) fn end_claimed(
 
 /// Decides whether a stopped node joins the cluster that claims it. A node that holds keys fails instead.
 fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
-    let replica = node.replica();
-    let keys: u64 = replica
-        .regions()
-        .map(|region| replica.tally(region).keys)
-        .sum();
+    let keys = super::count_keys(node.replica());
     if keys == 0 {
         return give_way(config, claim);
     }
@@ -226,17 +210,15 @@ fn is_own(config: &Config, address: &str) -> bool {
 impl Introduction {
     /// Waits until another cluster claims this node as a member. Never resolves if the node has peers.
     pub(crate) async fn claimed(&self, current: &crate::node::CurrentNode) -> ClusterClaim {
-        loop {
-            let claim = self.claims.made().await;
-            if current.get().coordinator.view().load().is_alone() {
-                return claim;
-            }
-            tracing::warn!(
-                "This node is a member of two clusters, and both have other members: {}, at {}",
-                claim.clusters,
-                claim.at
-            );
-            std::future::pending::<()>().await;
+        let claim = self.claims.0.wait().await.clone();
+        if current.get().coordinator.view().load().is_alone() {
+            return claim;
         }
+        tracing::warn!(
+            "This node is a member of two clusters, and both have other members: {}, at {}",
+            claim.clusters,
+            claim.at
+        );
+        std::future::pending().await
     }
 }

@@ -14,7 +14,7 @@ use crate::node::CurrentNode;
 use crate::server::observe::system::Process;
 use crate::storage::{Committer, SyncPolicy};
 
-/// How often to look.
+/// How often the watchdog checks for a stall.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// If the process uses this much CPU time between two checks, it is busy rather than stalled.

@@ -133,7 +133,7 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
     // Runs even if the store has failed, since its recovery may need the disk space.
     if replica.damage().is_refilling()
         && !replica.intake().takes(Intake::All)
-        && is_short_of_room(node, dir)
+        && is_short_of_space(node, dir)
         && node.are_other_owners_intact()
     {
         aside::free_room(dir)?;
@@ -156,9 +156,9 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
 }
 
 /// Returns whether low disk space is the reason why writes are being refused.
-fn is_short_of_room(node: &Node, dir: &Path) -> bool {
+fn is_short_of_space(node: &Node, dir: &Path) -> bool {
     node.replica().intake().check_sound().is_ok()
-        || DiskCapacity::at(dir).is_ok_and(|room| room.free < room.size / 20)
+        || DiskCapacity::at(dir).is_ok_and(|disk| disk.free < disk.size / 20)
 }
 
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {

@@ -38,18 +38,18 @@ use crate::server::{DiskSpace, Server};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
-/// How often to look.
+/// How often the store and the free disk space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter check interval while disk space is low, since a fast writer could exhaust the reserve.
 const SHORT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The time allowed for peers to learn that this node is leaving the quorums.
 const NOTICE: Duration = Duration::from_millis(100);
 /// How often the number of dropped log lines is logged.
-const MENTION: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The initial and maximum backoff before probing a failed disk.
 const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// The backoff is reset after this long without a store failure.
-const WELL: Duration = Duration::from_secs(60);
+const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// The number of retries when reopening the store.
 const TRIES: u32 = 5;
 
@@ -70,7 +70,7 @@ pub enum Ended {
 
 /// The free disk space, and how much is required.
 struct Left {
-    room: DiskCapacity,
+    space: DiskCapacity,
     needs: DiskNeeds,
 }
 
@@ -83,11 +83,11 @@ pub(crate) struct Keeper {
     links: Arc<Links>,
     open: OpenStore,
     recovered: Option<Instant>,
-    room: Questions<std::io::Result<(DiskCapacity, StoreUsage)>>,
+    space: Questions<std::io::Result<(DiskCapacity, StoreUsage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
     intake_since: Instant,
-    room_is_tight: bool,
+    space_is_tight: bool,
     pause: Duration,
     /// The count of dropped log lines at the last report.
     left_out: u64,
@@ -109,11 +109,11 @@ impl Keeper {
             links,
             open,
             recovered: None,
-            room: Questions::default(),
+            space: Questions::default(),
             probes: Questions::default(),
             intake: Intake::All,
             intake_since: Instant::now(),
-            room_is_tight: false,
+            space_is_tight: false,
             pause: PROBE_PAUSE.0,
             left_out: 0,
         }
@@ -121,20 +121,20 @@ impl Keeper {
 
     /// Monitors the store until the node ceases to be a member or the store is unrecoverable.
     pub(crate) async fn run(&mut self) -> Ended {
-        let mut mentioned = Instant::now();
+        let mut reported = Instant::now();
         loop {
             let node = self.current.get();
             let closely =
-                self.room_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
+                self.space_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
             tokio::select! {
                 biased;
                 why = node.members.dismissed() => return Ended::Dismissed(why),
                 () = sleep(if closely { SHORT_CHECK_INTERVAL } else { CHECK_INTERVAL }) => drop(node),
             }
             self.check_disk_space().await;
-            if mentioned.elapsed() >= MENTION {
-                mentioned = Instant::now();
-                self.mention_what_was_left_out();
+            if reported.elapsed() >= REPORT_INTERVAL {
+                reported = Instant::now();
+                self.report_dropped_lines();
             }
             let failure = self.committer().failed();
             if let Some(failure) = failure
@@ -146,7 +146,7 @@ impl Keeper {
         }
     }
 
-    fn mention_what_was_left_out(&mut self) {
+    fn report_dropped_lines(&mut self) {
         let count = metrics::LOG_LINES_LEFT_OUT.get();
         let more = count.saturating_sub(std::mem::replace(&mut self.left_out, count));
         if more > 0 {
@@ -165,12 +165,12 @@ impl Keeper {
 
     /// Restricts writes when disk space is low, and lifts the restriction when space is freed.
     async fn check_disk_space(&mut self) {
-        let Some(Left { room, needs }) = self.room().await else {
+        let Some(Left { space, needs }) = self.space().await else {
             return;
         };
-        self.room_is_tight = needs.is_tight(room.free);
-        let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(room.free);
-        let next = match (self.intake, needs.intake(room.free, self.intake)) {
+        self.space_is_tight = needs.is_tight(space.free);
+        let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(space.free);
+        let next = match (self.intake, needs.intake(space.free, self.intake)) {
             // Notify peers before refusing writes, so that their in-flight writes do not fail here.
             (Intake::All, Intake::Removals) => Intake::Leaving,
             (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
@@ -179,7 +179,7 @@ impl Keeper {
         if next == Intake::All && self.intake == next {
             return;
         }
-        let (node, why) = (self.current.get(), needs.complaint(room.free));
+        let (node, why) = (self.current.get(), needs.complaint(space.free));
         // Update even if the restriction is unchanged, since the figures in the message may differ.
         node.replica().intake().set(next, why.clone());
         if next == self.intake {
@@ -187,7 +187,7 @@ impl Keeper {
         }
         match next {
             Intake::All => {
-                tracing::info!("Disk space is available again: {} are free", mb(room.free))
+                tracing::info!("Disk space is available again: {} are free", mb(space.free))
             }
             Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
             Intake::Removals => tracing::warn!("Only deletions are accepted: {why}"),
@@ -208,7 +208,7 @@ impl Keeper {
         );
         let again = self
             .recovered
-            .is_some_and(|recovered| recovered.elapsed() < WELL);
+            .is_some_and(|recovered| recovered.elapsed() < BACKOFF_RESET);
         self.pause = if again {
             (self.pause * 2).min(PROBE_PAUSE.1)
         } else {
@@ -256,13 +256,13 @@ impl Keeper {
                 .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
             // Enough space for deletions suffices, since they free more.
-            let has_room = self.room().await.is_some_and(|Left { room, needs }| {
-                needs.intake(room.free, Intake::Nothing) != Intake::Nothing
+            let has_space = self.space().await.is_some_and(|Left { space, needs }| {
+                needs.intake(space.free, Intake::Nothing) != Intake::Nothing
             });
             match writes {
-                Some(Ok(())) if left && has_room => return Ok(()),
+                Some(Ok(())) if left && has_space => return Ok(()),
                 Some(Err(error)) => tracing::debug!(%error, "the disk takes no writes"),
-                _ => tracing::debug!(left, has_room, "the disk has not recovered yet"),
+                _ => tracing::debug!(left, has_room = has_space, "the disk has not recovered yet"),
             }
             sleep(PROBE_PAUSE.0).await;
         }
@@ -310,20 +310,20 @@ impl Keeper {
         self.server.switch_to(node);
     }
 
-    async fn room(&mut self) -> Option<Left> {
+    async fn space(&mut self) -> Option<Left> {
         let (dir, store) = (self.dir(), self.open.store.clone());
         let measure = move || Ok((DiskCapacity::at(&dir)?, store.usage()));
-        let (room, usage) = self.room.ask(DISK_SPACE_TIMEOUT, measure).await?.ok()?;
-        let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
+        let (space, usage) = self.space.ask(DISK_SPACE_TIMEOUT, measure).await?.ok()?;
+        let needs = DiskNeeds::of(self.settings.config().disk_free_min, space.size, &usage);
         self.server.note_disk(DiskSpace {
-            free: room.free,
-            size: room.size,
+            free: space.free,
+            size: space.size,
             least: needs.all(),
         });
         if !self.server.is_starting() {
             self.current.get().evictor.note_disk(DiskFigures {
-                size: room.size,
-                free: room.free,
+                size: space.size,
+                free: space.free,
                 stored: usage.disk_bytes,
                 reserve: needs.to_resume(),
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
@@ -337,7 +337,7 @@ impl Keeper {
         } else {
             needs
         };
-        Some(Left { room, needs })
+        Some(Left { space, needs })
     }
 
     fn dir(&self) -> PathBuf {

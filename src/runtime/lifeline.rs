@@ -12,14 +12,9 @@ pub(crate) fn when_stdin_closes(then: impl FnOnce() + Send + 'static) -> io::Res
 }
 
 fn until_closed(mut input: impl Read, then: impl FnOnce()) {
-    let mut passed_over = [0; 256];
-    loop {
-        match input.read(&mut passed_over) {
-            Ok(1..) => {}
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Ok(0) | Err(_) => return then(),
-        }
-    }
+    // A read error counts as the end of the input.
+    let _ = io::copy(&mut input, &mut io::sink());
+    then();
 }
 
 #[cfg(test)]

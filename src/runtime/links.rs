@@ -115,10 +115,8 @@ impl Links {
 
     /// Sends a request and returns a future for the response, without a timeout.
     pub(crate) fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
-        let Some(link) = self.links.get(&to).map(|link| link.value().clone()) else {
-            return ready(Err(CallError::NotSent)).boxed();
-        };
-        match link.send(request, self.most_waiting) {
+        let link = self.links.get(&to).map(|link| link.value().clone());
+        match link.and_then(|link| link.send(request, self.most_waiting)) {
             Some(answer) => answer
                 .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
                 .boxed(),
@@ -188,16 +186,16 @@ impl Links {
 
 impl LinkState {
     /// Returns whether another request may be queued. This bounds the memory used for an unresponsive peer.
-    fn has_room(&mut self, most_bytes: usize) -> bool {
+    fn has_capacity(&mut self, most_bytes: usize) -> bool {
         if self.waiting.len() >= self.sweep_at.max(LEAST_TO_SWEEP) {
             self.waiting.retain(|_, sender| !sender.is_closed());
             self.sweep_at = (self.waiting.len() * 2).min(MAX_WAITING);
         }
-        let room = self.out.len() <= most_bytes && self.waiting.len() < MAX_WAITING;
-        if self.up && !room {
+        let fits = self.out.len() <= most_bytes && self.waiting.len() < MAX_WAITING;
+        if self.up && !fits {
             metrics::PEER_REQUESTS_REFUSED.increment();
         }
-        self.up && room
+        self.up && fits
     }
 
     fn rise(&mut self, peer: Option<&Member>) {
@@ -248,7 +246,7 @@ impl Link {
     fn send(&self, request: &Request, most_bytes: usize) -> Option<oneshot::Receiver<Answer>> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
-        if !state.has_room(most_bytes) {
+        if !state.has_capacity(most_bytes) {
             return None;
         }
         let step = match request {
@@ -289,7 +287,7 @@ impl Link {
     /// Connects to the peer and serves the link, reconnecting after each failure.
     async fn run(self: Arc<Self>, id: NodeId, current: CurrentNode, introduction: Introduction) {
         let mut pause = RETRY.0;
-        let mut said = String::new();
+        let mut logged = String::new();
         loop {
             let node = current.get();
             let peer = node
@@ -313,7 +311,7 @@ impl Link {
             match target.connect().await {
                 Ok(connection) => {
                     pause = RETRY.0;
-                    said.clear();
+                    logged.clear();
                     self.begin(&current.get(), id);
                     let began = Instant::now();
                     let ended = self
@@ -333,10 +331,10 @@ impl Link {
                 // A rejection persists until an operator acts, so log it once.
                 Err(error)
                     if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
-                        && said != error.to_string() =>
+                        && logged != error.to_string() =>
                 {
                     tracing::warn!("No link to node {id} at {addr}: {error}");
-                    said = error.to_string();
+                    logged = error.to_string();
                     self.give_up(&current.get(), id);
                 }
                 Err(error) => {

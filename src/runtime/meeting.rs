@@ -268,7 +268,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     };
     let mut input = BytesMut::new();
     let hello = send(&mut stream, &HandshakeStep::Hello(hello)).await?;
-    let said = [&hello[..], &stream.channel_binding()?].concat();
+    let transcript = [&hello[..], &stream.channel_binding()?].concat();
     let (nonce, proof) = match receive(&mut stream, &mut input).await? {
         HandshakeStep::Challenge { nonce, proof } => (nonce, proof),
         HandshakeStep::Refused(why) => return Err(objected(&why)),
@@ -277,11 +277,11 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let proved = policy
         .secrets()
         .into_iter()
-        .find(|secret| secret.accepts(&proof, Prover::Acceptor, &said, &nonce));
+        .find(|secret| secret.accepts(&proof, Prover::Acceptor, &transcript, &nonce));
     let secret = proved.ok_or_else(|| objected(&Objection::Secret))?;
     send(
         &mut stream,
-        &HandshakeStep::Proof(secret.proof(Prover::Dialler, &said, &nonce)),
+        &HandshakeStep::Proof(secret.proof(Prover::Dialler, &transcript, &nonce)),
     )
     .await?;
     let protection = Protection {
@@ -325,7 +325,7 @@ pub(crate) async fn accept(
     introduction: &Introduction,
 ) -> std::io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
-    let (hello, said) = receive_hello(stream, &mut input).await?;
+    let (hello, transcript) = receive_hello(stream, &mut input).await?;
     let membership = node.membership();
     let objection = hello.objection(&introduction.cluster_name, Some(membership.cluster));
     let claims = hello.claims(
@@ -336,7 +336,7 @@ pub(crate) async fn accept(
     if let Some(why) = objection.as_ref().filter(|_| !claims) {
         return Err(refuse(stream, why.clone()).await);
     }
-    let secret = authenticate(stream, &mut input, &said, introduction).await?;
+    let secret = authenticate(stream, &mut input, &transcript, introduction).await?;
     let is_itself =
         |own: &Member| (own.id, own.incarnation) == (hello.member.id, hello.member.incarnation);
     if membership.members.get(&node.me).is_some_and(is_itself) {
@@ -419,7 +419,7 @@ pub(crate) async fn accept_without_cluster(
     introduction: &Introduction,
 ) -> std::io::Result<()> {
     let mut input = BytesMut::new();
-    let (hello, said) = receive_hello(stream, &mut input).await?;
+    let (hello, transcript) = receive_hello(stream, &mut input).await?;
     if !hello.checks_identity() {
         // Close without a reply: version 0.2.0 would interpret a refusal as an existing cluster.
         return Ok(());
@@ -427,7 +427,7 @@ pub(crate) async fn accept_without_cluster(
     if let Some(why) = hello.objection(&introduction.cluster_name, None) {
         return Err(refuse(stream, why).await);
     }
-    authenticate(stream, &mut input, &said, introduction).await?;
+    authenticate(stream, &mut input, &transcript, introduction).await?;
     send(stream, &HandshakeStep::NoCluster(me)).await.map(drop)
 }
 
@@ -436,9 +436,9 @@ async fn receive_hello(
     stream: &mut Stream,
     input: &mut BytesMut,
 ) -> std::io::Result<(Hello, Bytes)> {
-    let said = receive_frame(stream, input).await?;
-    match HandshakeStep::read(said.clone()).map_err(invalid)? {
-        HandshakeStep::Hello(hello) => Ok((hello, said)),
+    let transcript = receive_frame(stream, input).await?;
+    match HandshakeStep::read(transcript.clone()).map_err(invalid)? {
+        HandshakeStep::Hello(hello) => Ok((hello, transcript)),
         _ => Err(refusal("unexpected handshake message")),
     }
 }
@@ -452,11 +452,13 @@ async fn authenticate(
 ) -> std::io::Result<LinkSecret> {
     let nonce = nonce();
     let secret = introduction.policy.secret();
-    let said = [hello, &stream.channel_binding()?].concat();
-    let proof = secret.proof(Prover::Acceptor, &said, &nonce);
+    let transcript = [hello, &stream.channel_binding()?].concat();
+    let proof = secret.proof(Prover::Acceptor, &transcript, &nonce);
     send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
     match receive(stream, input).await? {
-        HandshakeStep::Proof(proof) if secret.accepts(&proof, Prover::Dialler, &said, &nonce) => {
+        HandshakeStep::Proof(proof)
+            if secret.accepts(&proof, Prover::Dialler, &transcript, &nonce) =>
+        {
             Ok(secret)
         }
         _ => Err(refuse(stream, Objection::Secret).await),
@@ -465,13 +467,13 @@ async fn authenticate(
 
 /// Sends a handshake message and returns its encoded bytes.
 async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Bytes> {
-    let mut said = BytesMut::new();
+    let mut encoded = BytesMut::new();
     let mut out = BytesMut::new();
-    step.put(&mut said);
-    put_frame(&mut out, 0, |out| out.extend_from_slice(&said));
+    step.put(&mut encoded);
+    put_frame(&mut out, 0, |out| out.extend_from_slice(&encoded));
     stream.write_all(&out).await?;
     stream.flush().await?;
-    Ok(said.freeze())
+    Ok(encoded.freeze())
 }
 
 async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<HandshakeStep> {

@@ -81,16 +81,9 @@ const BLOCKING_THREADS: usize = 32;
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A one-line message on why a node failed to start or stopped unexpectedly.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct StartError(pub String);
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for StartError {}
 
 impl StartError {
     fn because(error: impl fmt::Display) -> StartError {
@@ -106,18 +99,15 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
         env!("CARGO_PKG_VERSION"),
         std::process::id()
     );
-    settings
-        .notes()
-        .iter()
-        .for_each(|note| tracing::info!("{note}"));
-    config
-        .facts()
-        .iter()
-        .for_each(|fact| tracing::info!("{fact}"));
-    config
-        .doubts
-        .iter()
-        .for_each(|doubt| tracing::warn!("{doubt}"));
+    for line in settings.notes() {
+        tracing::info!("{line}");
+    }
+    for fact in config.facts() {
+        tracing::info!("{fact}");
+    }
+    for doubt in &config.doubts {
+        tracing::warn!("{doubt}");
+    }
     assertions::set_up(&config);
     if config.announces_7_2 {
         crate::base::version::announce_7_2();
@@ -218,37 +208,26 @@ async fn serve(
     tokio::spawn(server.logins().clone().watch_logins());
     let store = open_store(&config)?;
     let introduction = Introduction::of(&server);
-    let me = Whoami::take_up(&*store, &config)?;
+    let me = own_member(&*store, &config)?;
     let seeds = Seeds::of(&config);
     let joined = tokio::select! {
         biased;
         () = stop.notified() => return Ok(()),
-        joined = members(&*store, &config, &introduction, me.member, &seeds, &listeners) => joined?,
+        joined = members(&*store, &config, &introduction, me, &seeds, &listeners) => joined?,
     };
-    let Joined {
-        membership,
-        me,
-        last_incarnation,
-        returning,
-        founded,
-        load,
-    } = joined;
+    let (membership, me, load) = (joined.membership, joined.me, joined.load);
     server
         .shared()
         .read(&*store)
         .map_err(|error| unreadable(&config, &error))?;
-    let replica = Arc::new(open_replica(
-        &config,
-        store.clone(),
-        &membership,
-        returning,
-    )?);
+    let replica = open_replica(&config, store.clone(), &membership, joined.returning)?;
+    let replica = Arc::new(replica);
     let open = OpenStore {
         committing: start_committing(replica.committer())?,
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
-    node.members.remembers(last_incarnation);
+    node.members.remembers(joined.last_incarnation);
     node.members.keep_membership();
     server.switch_to(node.clone());
     node.start();
@@ -269,7 +248,7 @@ async fn serve(
             Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
             None => end_claimed(&node, open, &config, claim)?,
         }),
-        () = discover_peers(&current, &links, &introduction, founded) => {}
+        () = discover_peers(&current, &links, &introduction, joined.founded) => {}
     }
     tokio::spawn(discovery::keep_searching(
         seeds,
@@ -376,9 +355,9 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
         }
         std::thread::sleep(CHECK_INTERVAL);
     }
-    open.committing.into_iter().for_each(|thread| {
+    for thread in open.committing {
         let _ = thread.join();
-    });
+    }
     match replica.retire() {
         Ok(()) => tracing::info!("redynamo is now ready to exit, bye bye..."),
         Err(error) => return Err(StartError(format!("unclean shutdown: {error}"))),
@@ -449,15 +428,17 @@ fn open_replica(
 ) -> Result<Replica, StartError> {
     let began = Instant::now();
     let replica = replica_over(config, store, membership, returning)?;
-    let keys: u64 = replica
-        .regions()
-        .map(|region| replica.tally(region).keys)
-        .sum();
+    let keys = count_keys(&replica);
     tracing::info!(
         "DB loaded: {keys} keys in {:.3} seconds",
         began.elapsed().as_secs_f64()
     );
     Ok(replica)
+}
+
+fn count_keys(replica: &Replica) -> u64 {
+    let tallies = replica.regions().map(|region| replica.tally(region));
+    tallies.map(|tally| tally.keys).sum()
 }
 
 fn replica_over(
@@ -513,53 +494,41 @@ fn start_committing(committer: &Committer) -> Result<Vec<JoinHandle<()>>, StartE
     ])
 }
 
-/// This node's own membership record.
-struct Whoami {
-    member: Member,
-}
-
-impl Whoami {
-    fn take_up(store: &dyn Store, config: &Config) -> Result<Whoami, StartError> {
-        let stored = store
-            .get(Space::Node, NODE_ID_KEY)
-            .map_err(|error| unreadable(config, &error))?;
-        let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
-            Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
-            Some(Err(_)) => return Err(give_up_store(config, "the node's id cannot be read")),
-            None if store
-                .mark()
-                .map_err(|error| unreadable(config, &error))?
-                .is_some() =>
-            {
-                return Err(give_up_store(
-                    config,
-                    "all rows are missing, though the directory was used before",
-                ));
-            }
-            None => new_id(store)?,
-        };
-        let member = Member {
-            id,
-            // The start time orders this node's membership records. Nothing else depends on it increasing.
-            incarnation: wall_ms(),
-            name: config.node_name.clone(),
-            host: sockets::announced_host(config),
-            port: config.client_port(),
-            tls_port: config.tls.port.unwrap_or_default(),
-            cluster_port: config
-                .cluster_port
-                .map(|port| config.announce_port.unwrap_or(port))
-                .unwrap_or_default(),
-            peer_port: config.peer_port,
-            zone: config.zone.clone(),
-            weight: config.weight,
-            features: FEATURES
-                | (u64::from(config.spread_coordinators) * crate::cluster::SPREADS_COORDINATORS),
-            state: MemberState::Up,
-            decision: 0,
-        };
-        Ok(Whoami { member })
-    }
+/// Returns this node's own membership record. Generates and stores an id at the first start.
+fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> {
+    let unreadable = |error: StoreError| unreadable(config, &error);
+    let stored = store.get(Space::Node, NODE_ID_KEY).map_err(unreadable)?;
+    let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
+        Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
+        Some(Err(_)) => return Err(give_up_store(config, "the node's id cannot be read")),
+        None if store.mark().map_err(unreadable)?.is_some() => {
+            return Err(give_up_store(
+                config,
+                "all rows are missing, though the directory was used before",
+            ));
+        }
+        None => new_id(store)?,
+    };
+    Ok(Member {
+        id,
+        // The start time orders this node's membership records. Nothing else depends on it increasing.
+        incarnation: wall_ms(),
+        name: config.node_name.clone(),
+        host: sockets::announced_host(config),
+        port: config.client_port(),
+        tls_port: config.tls.port.unwrap_or_default(),
+        cluster_port: config
+            .cluster_port
+            .map(|port| config.announce_port.unwrap_or(port))
+            .unwrap_or_default(),
+        peer_port: config.peer_port,
+        zone: config.zone.clone(),
+        weight: config.weight,
+        features: FEATURES
+            | (u64::from(config.spread_coordinators) * crate::cluster::SPREADS_COORDINATORS),
+        state: MemberState::Up,
+        decision: 0,
+    })
 }
 
 fn new_id(store: &dyn Store) -> Result<NodeId, StartError> {
@@ -730,7 +699,7 @@ fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Membe
 }
 
 /// Replaces this node's membership record with one of a higher incarnation, even if the clock was set back.
-fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError> {
+fn take_place(membership: &mut Membership, mut me: Member) -> Result<(), StartError> {
     let former = membership.members.get(&me.id);
     if former.is_some_and(|former| !former.is_present()) {
         return Err(StartError(format!(
@@ -738,20 +707,12 @@ fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError>
             me.id, membership.cluster
         )));
     }
-    let (state, decision) = former.map_or((MemberState::Up, 0), |former| {
+    (me.state, me.decision) = former.map_or((MemberState::Up, 0), |former| {
         (former.state, former.decision)
     });
     let later = former.map_or(0, |former| former.incarnation.saturating_add(1));
-    let incarnation = me.incarnation.max(later);
-    membership.members.insert(
-        me.id,
-        Member {
-            incarnation,
-            state,
-            decision,
-            ..me
-        },
-    );
+    me.incarnation = me.incarnation.max(later);
+    membership.members.insert(me.id, me);
     Ok(())
 }
 

@@ -138,7 +138,7 @@ fn bind_all(
         match bind_one(&bind.host, port, backlog) {
             Ok(listener) => listeners.push(listener),
             // As in Redis, an unavailable address is skipped if it has a `-` prefix.
-            Err(error) if bind.optional && !is_in_use(&error) => {
+            Err(error) if bind.optional && error.kind() != std::io::ErrorKind::AddrInUse => {
                 tracing::debug!("not listening on {}:{port}: {error}", bind.host);
             }
             Err(error) => {
@@ -179,10 +179,6 @@ fn bind_one(host: &str, port: u16, backlog: u32) -> std::io::Result<TcpListener>
     socket.bind(&addr.into())?;
     socket.listen(i32::try_from(backlog).unwrap_or(i32::MAX))?;
     TcpListener::from_std(socket.into())
-}
-
-fn is_in_use(error: &std::io::Error) -> bool {
-    error.kind() == std::io::ErrorKind::AddrInUse
 }
 
 /// Returns the host announced to peers: the configured one, or else the first non-wildcard bind address. If empty, peers use the

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::env::{TokioEnv, random};
-use super::{StartError, Whoami, node_options, replica_over};
+use super::{StartError, node_options, own_member, replica_over};
 use crate::base::id::ClusterId;
 use crate::cluster::{Layouts, Membership};
 use crate::config::Config;
@@ -15,7 +15,7 @@ use crate::storage::{MemoryStore, Store};
 /// Creates the placeholder node that is used during startup.
 pub(crate) fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    let Whoami { member } = Whoami::take_up(&*store, config)?;
+    let member = own_member(&*store, config)?;
     let me = member.id;
     let membership = Membership {
         cluster: ClusterId(random()),

@@ -258,8 +258,11 @@ mod tests {
         for set in [0, USUAL_LEAST] {
             let needs = DiskNeeds::of(set, 1 << 40, &usage);
             assert_eq!(needs.intake(60 * MIB, Intake::Removals), Intake::Nothing);
-            let said = needs.complaint(60 * MIB);
-            assert!(said.contains("merged, which needs up to 90.0 MB"), "{said}");
+            let message = needs.complaint(60 * MIB);
+            assert!(
+                message.contains("merged, which needs up to 90.0 MB"),
+                "{message}"
+            );
         }
     }
 
@@ -292,21 +295,22 @@ mod tests {
             merge_bytes: 2 * MIB,
             ..StoreUsage::default()
         };
-        let said = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
+        let message = DiskNeeds::of(32 * MIB, 100 * MIB, &usage).complaint(30 * MIB);
         assert!(
-            said.starts_with("only 30.0 MB of the disk are free, and 43.0 MB are required"),
-            "{said}"
+            message.starts_with("only 30.0 MB of the disk are free, and 43.0 MB are required"),
+            "{message}"
         );
         assert!(
-            said.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
-            "{said}"
+            message.contains("'disk-free-min' is 32.0 MB, and 3.0 MB are for"),
+            "{message}"
         );
         let small = DiskNeeds::of(USUAL_LEAST, 80 * MIB, &usage);
         assert_eq!(small.all(), 13 * MIB);
-        let said = small.complaint(MIB);
+        let message = small.complaint(MIB);
         assert!(
-            said.contains("'disk-free-min' is 64.0 MB, capped at an eighth of the disk, 10.0 MB"),
-            "{said}"
+            message
+                .contains("'disk-free-min' is 64.0 MB, capped at an eighth of the disk, 10.0 MB"),
+            "{message}"
         );
     }
 }

@@ -80,26 +80,18 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let invalid = |why: &str| wrong(path, why);
     let found = sections(&text(path)?, "PRIVATE KEY").next();
     let (line, section) = found.ok_or_else(|| {
-        wrong(
-            path,
-            "the file holds no private key in PEM form; name a file with 'PRIVATE KEY'",
-        )
+        invalid("the file holds no private key in PEM form; name a file with 'PRIVATE KEY'")
     })?;
     let damaged = || {
-        wrong(
-            path,
-            format!(
-                "the key that begins in line {line} is damaged or cut off; copy the file again"
-            ),
-        )
+        invalid(&format!(
+            "the key that begins in line {line} is damaged or cut off; copy the file again"
+        ))
     };
     let outdated = || {
-        wrong(
-            path,
-            "the key is encrypted in an outdated way: convert it with 'openssl pkcs8 -topk8'",
-        )
+        invalid("the key is encrypted in an outdated way: convert it with 'openssl pkcs8 -topk8'")
     };
     if section.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(outdated());
@@ -108,13 +100,13 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
         return PrivateKeyDer::from_pem_slice(section.as_bytes()).map_err(|_| damaged());
     }
     let password = password
-        .ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it; set tls-key-file-pass, or tls-client-key-file-pass"))?;
+        .ok_or_else(|| invalid("the key is encrypted, and no password is set for it; set tls-key-file-pass, or tls-client-key-file-pass"))?;
     let (_, document) = SecretDocument::from_pem(&section).map_err(|_| damaged())?;
     let encrypted =
         EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
     let plain = encrypted
         .decrypt(password.as_str())
-        .map_err(|_| wrong(path, "the password does not decrypt the key"))?;
+        .map_err(|_| invalid("the password does not decrypt the key"))?;
     Ok(PrivateKeyDer::Pkcs8(plain.as_bytes().to_vec().into()))
 }
 
@@ -137,25 +129,16 @@ pub(crate) fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> 
         return Err(wrong(&files.certificate, why));
     }
     let validity = leaf.tbs_certificate.validity;
+    let (start, end) = (validity.not_before, validity.not_after);
     let now = UnixTime::now().as_secs();
-    if validity.not_after.to_unix_duration().as_secs() < now {
-        return Err(wrong(
-            &files.certificate,
-            format!(
-                "the certificate expired at {}; renew it",
-                validity.not_after
-            ),
-        ));
+    if end.to_unix_duration().as_secs() < now {
+        let why = format!("the certificate expired at {end}; renew it");
+        return Err(wrong(&files.certificate, why));
     }
     // Allow a minute of clock skew, so that a newly issued certificate does not prevent startup.
-    if validity.not_before.to_unix_duration().as_secs() > now + 60 {
-        return Err(wrong(
-            &files.certificate,
-            format!(
-                "the certificate is not valid before {}; check the clock",
-                validity.not_before
-            ),
-        ));
+    if start.to_unix_duration().as_secs() > now + 60 {
+        let why = format!("the certificate is not valid before {start}; check the clock");
+        return Err(wrong(&files.certificate, why));
     }
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }

@@ -44,7 +44,7 @@ pub(crate) const UNEXPECTED_TLS: &str = "the client uses TLS, and this port does
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the TLS files are polled for changes.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A TLS configuration error: one line that names the file or setting, and the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -97,23 +97,15 @@ impl Tls {
         let read = config
             .is_used()
             .then(|| (config.clone(), files::digest(config)));
-        self.contexts.store(
-            config
-                .is_used()
-                .then(|| Contexts::load(config))
-                .transpose()?
-                .map(Arc::new),
-        );
+        let contexts = config.is_used().then(|| Contexts::load(config));
+        self.contexts.store(contexts.transpose()?.map(Arc::new));
         *source = read;
         Ok(())
     }
 
     /// Returns the earliest expiry of the certificates that this node depends on, in seconds since the epoch.
     pub(crate) fn expires(&self) -> Option<u64> {
-        self.contexts
-            .load()
-            .as_ref()
-            .map(|contexts| contexts.expires)
+        Some(self.contexts.load().as_ref()?.expires)
     }
 
     /// Counts an unencrypted peer connection until the returned guard is dropped.
@@ -130,7 +122,7 @@ impl Tls {
     pub(crate) async fn watch_files(self: Arc<Self>) {
         let mut seen = None;
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             if self.expires().is_some() {
                 let tls = self.clone();
                 seen = spawn_blocking(move || tls.reload(seen))

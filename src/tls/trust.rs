@@ -216,15 +216,6 @@ impl Trust {
         }
         Err(CertificateError::BadSignature.into())
     }
-
-    fn verify_tls13(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer,
-        signed: &DigitallySignedStruct,
-    ) -> Signed {
-        verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &SUPPORTED)
-    }
 }
 
 type Signed = Result<HandshakeSignatureValid, Error>;
@@ -342,7 +333,7 @@ impl ClientCertVerifier for Trust {
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
-        self.verify_tls13(message, leaf, signed)
+        verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &SUPPORTED)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -381,7 +372,7 @@ impl ServerCertVerifier for Trust {
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
-        self.verify_tls13(message, leaf, signed)
+        verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &SUPPORTED)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

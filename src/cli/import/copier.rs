@@ -124,6 +124,11 @@ impl<'a> Copier<'a> {
         Ok(self.state.save(&self.at)?)
     }
 
+    /// Fails with [`Copier::unavailable`] unless all writes have succeeded.
+    pub(crate) fn check_written(&self, succeeded: bool) -> Result<()> {
+        succeeded.then_some(()).ok_or_else(|| self.unavailable())
+    }
+
     /// The error for writes that keep failing.
     pub(crate) fn unavailable(&self) -> ImportError {
         ImportError::TargetUnavailable(self.trouble.clone())
@@ -161,17 +166,13 @@ impl<'a> Copier<'a> {
                         .try_for_each(|name| self.omit(&reason, name))?;
                 }
                 Some(Failure::Uncertain(why)) => {
-                    written
-                        .iter()
-                        .try_for_each(|name| self.state.add(Table::Suspect, name))?;
+                    self.state.add_all(Table::Suspect, written)?;
                     (stale, troubled, self.trouble) = (true, true, why);
                 }
                 Some(Failure::Fatal(why)) => (stale, fatal) = (true, Some(why)),
             }
             if stale {
-                written
-                    .iter()
-                    .try_for_each(|name| self.state.add(Table::Stale, name))?;
+                self.state.add_all(Table::Stale, written)?;
                 self.failed.extend(written.iter().cloned());
             }
         }

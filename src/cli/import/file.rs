@@ -30,13 +30,13 @@ impl Copier<'_> {
         };
         // A truncated file cannot be verified, so it must not overwrite existing keys.
         if flaw.is_some() && self.policy == Policy::Replace {
-            self.job.say(
+            self.job.report(
                 "The end of the file is unreadable, so no key is replaced in spite of --replace.",
             );
             self.policy = Policy::Skip;
         }
         if self.at.phase != Phase::New {
-            self.job.say("Continuing the import where it stopped.");
+            self.job.report("Continuing the import where it stopped.");
         }
         self.load_checked(input, head_end, end)?;
         self.progress.lock().has_suspects = !self.state.is_empty(Table::Suspect)?;
@@ -104,7 +104,7 @@ impl Copier<'_> {
     fn load_log(&mut self, input: &Input, start: u64, end: u64) -> Result<()> {
         for _ in 0..REPLAYS {
             if self.at.phase == Phase::Outdated || self.at.sent > self.at.applied {
-                self.job.say("Replaying the AOF from its start, since the outcome of some writes is unknown.");
+                self.job.report("Replaying the AOF from its start, since the outcome of some writes is unknown.");
                 self.review_suspects()?;
                 self.start_over()?;
             }

@@ -89,7 +89,7 @@ impl Copier<'_> {
                 } else {
                     "the copy is outdated"
                 };
-                self.job.say(&format!(
+                self.job.report(&format!(
                     "Copying {address} again from a new snapshot: {why}."
                 ));
                 self.at.phase = Phase::Outdated;
@@ -98,7 +98,7 @@ impl Copier<'_> {
             spool = Spool::create(dir, offset)?;
             link.download(self.job, &self.snapshot_path(), self.progress)?;
         } else {
-            self.job.say(&format!(
+            self.job.report(&format!(
                 "Continuing the import of {address} where it stopped."
             ));
         }

@@ -66,6 +66,7 @@ impl Part {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Input {
     /// The name shown in messages.
     name: String,
@@ -80,9 +81,7 @@ impl Input {
     pub(crate) fn open(path: &Path, name: String) -> Result<Input> {
         let mut input = Input {
             name,
-            parts: Vec::new(),
-            size: 0,
-            fingerprint: String::new(),
+            ..Input::default()
         };
         let added =
             parts_of(path).and_then(|parts| parts.into_iter().try_for_each(|part| input.add(part)));

@@ -66,7 +66,7 @@ impl Job {
     }
 
     /// Prints a line above the progress bar, or logs it. A closed output must not end the import.
-    pub fn say(&self, line: &str) {
+    pub fn report(&self, line: &str) {
         if self.own_node.is_some() {
             tracing::info!("{line}");
         } else {

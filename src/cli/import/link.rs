@@ -159,7 +159,7 @@ impl Link {
         loop {
             match self.receive_until_break(spool) {
                 Err(error @ ImportError::SourceUnavailable { .. }) => {
-                    job.say(&format!("{error}. Reconnecting."))
+                    job.report(&format!("{error}. Reconnecting."))
                 }
                 outcome => return outcome.map(|()| None),
             }
@@ -179,7 +179,7 @@ impl Link {
                 other => return Ok(other),
             }
             spool.set_history(&self.history);
-            job.say(&format!(
+            job.report(&format!(
                 "Reconnected to {}; no change was missed.",
                 self.primary.entrance.address
             ));

@@ -108,14 +108,14 @@ impl Import {
             aborting: false.into(),
         };
         if !job.has_target() {
-            job.say(&format!(
+            job.report(&format!(
                 "No node answers at {}; checking against the default limits.",
                 job.entrance.address
             ));
         }
         let directory = prepare_directory(&job, &parts)?;
         if job.is_live() {
-            job.say("The source counts this import as a replica: it can satisfy WAIT and min-replicas-to-write there.");
+            job.report("The source counts this import as a replica: it can satisfy WAIT and min-replicas-to-write there.");
         }
         run(&job, directory, parts)
     }
@@ -207,7 +207,7 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
     if !has_begun || job.options.dry_run || (outcome.is_ok() && !job.is_live() && !has_suspects) {
         return outcome.and(directory.remove().map_err(ImportError::from));
     }
-    job.say(&format!(
+    job.report(&format!(
         "Progress is kept in {}; delete it after the switch.",
         directory.path.display()
     ));
@@ -217,9 +217,9 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
         ""
     };
     if has_suspects {
-        job.say(NODE_AWAY);
+        job.report(NODE_AWAY);
     } else {
-        job.say(&format!(
+        job.report(&format!(
             "Safe to switch: the target has everything written before you ended the import{except}."
         ));
     }
@@ -278,7 +278,7 @@ async fn watch(
             _ = terminate.recv() => {}
         }
         if std::mem::replace(&mut signalled, true) {
-            job.say(&ImportError::Interrupted.to_string());
+            job.report(&ImportError::Interrupted.to_string());
             std::process::exit(1);
         }
         let request = if display.stage == ImportStage::CaughtUp {

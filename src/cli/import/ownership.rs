@@ -171,11 +171,8 @@ impl Copier<'_> {
             }
             self.job.retry(|| {
                 doomed.iter().try_for_each(|name| self.delete(name))?;
-                if self.tick_off(Table::Notes, &doomed)? {
-                    Ok(())
-                } else {
-                    Err(self.unavailable())
-                }
+                let deleted = self.tick_off(Table::Notes, &doomed)?;
+                self.check_written(deleted)
             })?;
             self.job.check_abort()?;
         }

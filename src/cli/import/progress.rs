@@ -99,12 +99,12 @@ impl<'a> Display<'a> {
             self.job.bar.reset();
             self.tally = StageTally::default();
             if stage == ImportStage::CaughtUp {
-                self.job.say(CAUGHT_UP);
+                self.job.report(CAUGHT_UP);
             }
         }
         let has_suspects = self.job.is_live() && all.iter().any(|one| one.has_suspects);
         if std::mem::replace(&mut self.has_suspects, has_suspects) != has_suspects {
-            self.job.say(if has_suspects {
+            self.job.report(if has_suspects {
                 NODE_AWAY
             } else {
                 "All target nodes are up again, and the affected keys are corrected."
@@ -115,7 +115,7 @@ impl<'a> Display<'a> {
             && self.printed.1.elapsed() >= LINE_EVERY
             && self.printed.0 != line
         {
-            self.job.say(&line);
+            self.job.report(&line);
             self.printed = (line.clone(), Instant::now());
         }
         self.job.bar.set_message(line);

@@ -10,7 +10,7 @@ use super::copier::{BATCH_OPS, Copier};
 use super::error::Result;
 use super::source::Primary;
 use super::spool::Spool;
-use super::state::{Name, Note, Table};
+use super::state::{NEVER, Name, Note, Table};
 use super::wire::{Args, args, bulk};
 use crate::cli::client::{int, items, text};
 use crate::resp::Reply;
@@ -71,47 +71,22 @@ impl Copier<'_> {
         } else {
             args!["TYPE"]
         };
-        self.fetch_each(
-            primary,
-            spool,
-            Table::Inexact,
-            &groups,
-            |copier, name, fetched| {
-                copier.adjust(
-                    name,
-                    Fetched {
-                        expires: fetched.expires.filter(|_| with_expiry),
-                        ..fetched
-                    },
-                )
-            },
-        )?;
-        self.fetch_each(
-            primary,
-            spool,
-            Table::Stale,
-            &args!["DUMP"],
-            |copier, name, fetched| {
-                copier.at.recopied += 1;
-                match fetched.reply {
-                    Reply::Bulk(dump) => {
-                        copier.write_dump(name, dump, fetched.expires, fetched.offset)
-                    }
-                    Reply::Nil => copier.write_absent(
-                        name,
-                        Note {
-                            copied_at: fetched.offset,
-                            ..Note::default()
-                        },
-                    ),
-                    _ => copier.omit("the source refuses to DUMP the key", name),
-                }
-            },
-        )?;
-        if self.state.is_empty(Table::Stale)? {
-            Ok(())
-        } else {
-            Err(self.unavailable())
+        let adjust = |copier: &mut Self, name: &Name, mut fetched: Fetched| {
+            fetched.expires = fetched.expires.filter(|_| with_expiry);
+            copier.adjust(name, fetched)
+        };
+        self.fetch_each(primary, spool, Table::Inexact, &groups, adjust)?;
+        self.fetch_each(primary, spool, Table::Stale, &args!["DUMP"], Self::replace)?;
+        self.check_written(self.state.is_empty(Table::Stale)?)
+    }
+
+    /// Replaces the target's copy of a key with the source's reply to `DUMP`.
+    fn replace(&mut self, name: &Name, fetched: Fetched) -> Result<()> {
+        self.at.recopied += 1;
+        match fetched.reply {
+            Reply::Bulk(dump) => self.write_dump(name, dump, fetched.expires, fetched.offset),
+            Reply::Nil => self.write_absent(name, NEVER, fetched.offset),
+            _ => self.omit("the source refuses to DUMP the key", name),
         }
     }
 

@@ -180,7 +180,7 @@ impl Replay<'_, '_, '_> {
 
     fn delete(&mut self, key: &Bytes) -> Result<()> {
         if let Some(name) = self.overwritable(key)? {
-            self.copier.write_absent(&name, Note::default())?;
+            self.copier.write_absent(&name, NEVER, 0)?;
             self.deleted.insert(name);
         }
         Ok(())
@@ -353,19 +353,13 @@ impl Replay<'_, '_, '_> {
             field_deadline: earliest.field_deadline.min(note.field_deadline),
             ..earliest
         });
-        let mut after = match effect {
-            Effect::None => before,
-            Effect::Overwrites(deadline) => Note {
-                deadline,
-                field_deadline: NEVER,
-                ..before
-            },
-            Effect::Key(deadline) => Note { deadline, ..before },
-            Effect::Fields(at) => Note {
-                field_deadline: before.field_deadline.min(at),
-                ..before
-            },
-        };
+        let mut after = before;
+        match effect {
+            Effect::None => {}
+            Effect::Overwrites(at) => (after.deadline, after.field_deadline) = (at, NEVER),
+            Effect::Key(at) => after.deadline = at,
+            Effect::Fields(at) => after.field_deadline = before.field_deadline.min(at),
+        }
         for (name, _) in &keys[..written] {
             if inexact {
                 after.inexact_until = NEVER;

@@ -142,11 +142,8 @@ impl Copier<'_> {
             }
             self.job.check_abort()
         })?;
-        if self.tick_off(Table::Stale, &written)? && clean {
-            Ok(())
-        } else {
-            Err(self.unavailable())
-        }
+        clean &= self.tick_off(Table::Stale, &written)?;
+        self.check_written(clean)
     }
 
     fn wanted(&self, key: &SnapshotKey) -> Result<Option<Name>> {
@@ -187,16 +184,13 @@ impl Copier<'_> {
             progress.lock().done = reader.position();
             reader.next_item().map_err(|why| input.unreadable(why))
         };
-        self.write_value(
-            name,
-            IncomingValue {
-                kind: key.kind,
-                expires: key.expires,
-                pending,
-                items,
-            },
-            0,
-        )
+        let value = IncomingValue {
+            kind: key.kind,
+            expires: key.expires,
+            pending,
+            items,
+        };
+        self.write_value(name, value, 0)
     }
 }
 

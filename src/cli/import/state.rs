@@ -154,17 +154,8 @@ impl State {
         let Some(mut bytes) = self.map.get(&[Table::Checkpoint as u8])? else {
             return Ok(Checkpoint::default());
         };
-        let [
-            phase,
-            position,
-            applied,
-            sent,
-            db,
-            keys,
-            expired,
-            changes,
-            recopied,
-        ] = unpack(&mut bytes)?;
+        let [phase, position, applied, sent, db] = unpack(&mut bytes)?;
+        let [keys, expired, changes, recopied] = unpack(&mut bytes)?;
         let phases = [Phase::New, Phase::Snapshot, Phase::Changes, Phase::Outdated];
         let phase = phases
             .into_iter()
@@ -187,21 +178,10 @@ impl State {
 
     pub fn save(&mut self, at: &Checkpoint) -> io::Result<()> {
         self.write_deferred()?;
-        let numbers = [
-            at.phase as u64,
-            at.position,
-            at.applied,
-            at.sent,
-            at.db,
-            at.keys,
-            at.expired,
-            at.changes,
-            at.recopied,
-        ];
-        self.map.put(
-            &[Table::Checkpoint as u8],
-            &[&pack(numbers), at.history.as_bytes()].concat(),
-        )?;
+        let offsets = pack([at.phase as u64, at.position, at.applied, at.sent, at.db]);
+        let counts = pack([at.keys, at.expired, at.changes, at.recopied]);
+        let value = [&offsets[..], &counts[..], at.history.as_bytes()].concat();
+        self.map.put(&[Table::Checkpoint as u8], &value)?;
         self.flush()
     }
 
@@ -228,6 +208,10 @@ impl State {
 
     pub fn add(&self, table: Table, name: &Name) -> io::Result<()> {
         self.map.put(&row(table, name), &[])
+    }
+
+    pub(crate) fn add_all(&self, table: Table, names: &[Name]) -> io::Result<()> {
+        names.iter().try_for_each(|name| self.add(table, name))
     }
 
     pub fn remove(&self, table: Table, name: &Name) -> io::Result<()> {

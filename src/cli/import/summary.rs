@@ -52,13 +52,13 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
             line += &format!("; {} {what}", HumanCount(count));
         }
     }
-    job.say(&format!("{line}."));
+    job.report(&format!("{line}."));
 
     let mut reasons = BTreeMap::<String, (u64, Vec<String>)>::new();
     for omitted in copiers.iter().flat_map(|copier| copier.state.omitted()) {
         let (reason, subject) = omitted?;
         if job.options.list_omitted {
-            job.say(&format!("omitted\t{subject}\t{reason}"));
+            job.report(&format!("omitted\t{subject}\t{reason}"));
         }
         let (count, examples) = reasons.entry(reason).or_default();
         *count += 1;
@@ -71,7 +71,7 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
         }
     }
     if !reasons.is_empty() {
-        job.say("Left out (--list-omitted names every key):");
+        job.report("Left out (--list-omitted names every key):");
     }
     for (reason, (count, examples)) in &reasons {
         let more = if *count > EXAMPLES as u64 {
@@ -79,7 +79,7 @@ pub(crate) fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<Lef
         } else {
             ""
         };
-        job.say(&format!(
+        job.report(&format!(
             "  {} x {reason}: {}{more}",
             HumanCount(*count),
             examples.join(", ")

@@ -185,13 +185,8 @@ impl<'a> ImportTarget<'a> {
             .map(|member| first.at(&SurveyedNode::of(member)))
             .collect();
         self.lanes.clear();
-        self.routes = (0..self
-            .job
-            .facts
-            .partitions
-            .map_or(1, Partitions::count)
-            .into())
-            .collect();
+        let partitions = self.job.facts.partitions.map_or(1, Partitions::count);
+        self.routes = (0..partitions.into()).collect();
         for member in items(&members) {
             let node = SurveyedNode::of(member);
             if *field(member, "myself") == Reply::Bool(true) {

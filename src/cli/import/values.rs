@@ -95,20 +95,23 @@ impl Copier<'_> {
 
     /// Deletes the target's copy of an omitted key. The key is recorded as expired, so a later change to it triggers a full copy.
     pub(crate) fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
-        self.write_absent(
-            name,
-            Note {
-                deadline: 0,
-                copied_at,
-                ..Note::default()
-            },
-        )
+        self.write_absent(name, 0, copied_at)
     }
 
-    pub(crate) fn write_absent(&mut self, name: &Name, note: Note) -> Result<()> {
+    pub(crate) fn write_absent(
+        &mut self,
+        name: &Name,
+        deadline: u64,
+        copied_at: u64,
+    ) -> Result<()> {
         if self.is_existing(name)? {
             return Ok(());
         }
+        let note = Note {
+            deadline,
+            copied_at,
+            ..Note::default()
+        };
         self.state.set_note(name, note)?;
         self.delete(name)
     }
@@ -132,17 +135,13 @@ impl Copier<'_> {
                         why,
                     })
                 };
-                self.write_value(
-                    name,
-                    IncomingValue {
-                        kind,
-                        expires,
-                        pending,
-                        items,
-                    },
-                    copied_at,
-                )
-                .map(drop)
+                let value = IncomingValue {
+                    kind,
+                    expires,
+                    pending,
+                    items,
+                };
+                self.write_value(name, value, copied_at).map(drop)
             }
             Err(why) => {
                 self.omit(&format!("unreadable value: {why}"), name)?;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::super::{Move, Ring};
+use super::super::Ring;
+use super::super::layout::Move;
 use super::*;
 use crate::base::id::{Db, Region};
 use crate::base::rng::Rng;
@@ -427,7 +428,7 @@ fn keys_fall_evenly_on_thirty_nodes() {
     let ring = Ring::new(plan(&even(30, 1), cut(1024), 3, None));
     let mut stored: BTreeMap<NodeId, u64> = BTreeMap::new();
     for number in 0..100_000 {
-        for owner in ring.owners(ring.partition_of(format!("key:{number}").as_bytes())) {
+        for owner in ring.owners(ring.partitions().of_key(format!("key:{number}").as_bytes())) {
             *stored.entry(*owner).or_default() += 1;
         }
     }
