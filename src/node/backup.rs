@@ -8,12 +8,12 @@
 //! cover them. It is meant for another cluster. In the original one, the keys can be restored as
 //! new writes.
 
-mod anew;
 mod backup_error;
 mod frame;
 mod history;
 mod inventory;
 mod listing;
+mod new_writes;
 mod restore;
 mod retention;
 mod site;
@@ -182,18 +182,8 @@ impl Backups {
 
     fn backup_record(&self) -> &Mutex<LastBackup> {
         self.last_backup.get_or_init(|| {
-            let stored = self
-                .core
-                .replica()
-                .store()
-                .get(Space::Node, LAST_GOOD_KEY)
-                .ok()
-                .flatten();
-            let good_ms = stored
-                .and_then(|raw| raw.first_chunk().copied())
-                .map(u64::from_be_bytes);
             Mutex::new(LastBackup {
-                good_ms,
+                good_ms: self.core.stored_number(LAST_GOOD_KEY),
                 failed: false,
                 incomplete: false,
             })
@@ -235,9 +225,9 @@ impl Backups {
     {
         self.note_begun(name, stage)?;
         let this = self.clone();
-        self.core.env.spawn(Box::pin(async move {
+        self.core.spawn(async move {
             this.note_ended(work(this.clone()).await);
-        }));
+        });
         Ok(())
     }
 

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::gossip::Gossip;
@@ -25,6 +24,7 @@ use super::shared::NodeCore;
 use super::verify::SyncSchedule;
 use super::watch::Liveness;
 use crate::base::id::{ActorId, NodeId, Partition, Region};
+use crate::cluster::ClusterView;
 use crate::env::blocking;
 use crate::replica::Intake;
 use crate::replication::GrantedTerm;
@@ -122,20 +122,18 @@ impl CatchUp {
         tracing::warn!(
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
-        self.core.set_ready(false);
-        self.core
-            .replica()
-            .partitions()
-            .iter()
-            .for_each(|partition| {
-                self.core
-                    .coordinator
-                    .terms()
-                    .set_caught_up(partition, false)
-            });
+        self.mark_behind();
         let taken = self.take_actor(true).await;
         self.members.refresh(false);
         taken
+    }
+
+    /// Marks this node as not ready, and all partitions as not caught up.
+    fn mark_behind(&self) {
+        self.core.set_ready(false);
+        for partition in self.core.replica().partitions().iter() {
+            self.core.terms().set_caught_up(partition, false);
+        }
     }
 
     async fn take_actor(&self, amnesiac: bool) -> bool {
@@ -164,11 +162,7 @@ impl CatchUp {
         {
             return;
         }
-        self.core
-            .coordinator
-            .terms()
-            .resolve_doubts(&self.coordinated())
-            .await;
+        self.core.terms().resolve_doubts(&self.coordinated()).await;
         let (behind, coordinated) = self.partitions_to_catch_up();
         let trusts_itself = self.trusts_itself();
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
@@ -178,7 +172,7 @@ impl CatchUp {
             // Do not sync yet: a peer that considers this node down would not send it the writes after the sync.
             return self.replace_unproven_actor(recollection).await;
         }
-        let holds = self.core.coordinator.terms().claim(&coordinated).await;
+        let holds = self.core.terms().claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
@@ -242,15 +236,8 @@ impl CatchUp {
                     away.insert(peer);
                     continue;
                 }
-                let pulled = self
-                    .core
-                    .coordinator
-                    .syncs()
-                    .sync_with(peer, &partitions, work)
-                    .await;
-                if let Some(error) = &pulled.ended {
-                    tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
-                }
+                let pulled = self.core.sync_with(peer, &partitions, work).await;
+
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
                 }
@@ -273,7 +260,7 @@ impl CatchUp {
 
     /// Whether a partition must be pulled again from peers that it was already pulled from.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
-        holds.contains_key(&partition) || !self.core.coordinator.terms().is_caught_up(partition)
+        holds.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
     }
 
     fn finish_catch_up(
@@ -282,23 +269,17 @@ impl CatchUp {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in responders {
-            if self.core.coordinator.terms().is_enough(*partition, others)
+            if self.core.terms().is_enough(*partition, others)
                 || self.are_all_remaining_owners(*partition, others)
             {
-                self.core
-                    .coordinator
-                    .terms()
-                    .set_caught_up(*partition, true);
+                self.core.terms().set_caught_up(*partition, true);
             }
             let Some(granted_term) = holds.get(partition) else {
                 continue;
             };
-            let granted: Vec<NodeId> = others
-                .iter()
-                .copied()
-                .filter(|peer| granted_term.granted.contains(peer))
-                .collect();
-            let terms = self.core.coordinator.terms();
+            let mut granted = others.clone();
+            granted.retain(|peer| granted_term.granted.contains(peer));
+            let terms = self.core.terms();
             if terms.is_enough(*partition, &granted) {
                 terms.set_authoritative(*partition, granted_term);
             }
@@ -308,7 +289,7 @@ impl CatchUp {
     /// Whether every other owner of a partition is among `responders` or was removed. Waiting for removed owners would deadlock,
     /// since only a caught-up node takes them out of the layout. This does not make the node authoritative.
     fn are_all_remaining_owners(&self, partition: Partition, responders: &[NodeId]) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let is_awaited = |id: &NodeId| {
             *id != self.core.me && view.nodes.contains_key(id) && !responders.contains(id)
         };
@@ -357,24 +338,14 @@ impl CatchUp {
     /// rows, and a node that owned nothing in it has no co-owner to ask. Any voting member knows
     /// every layout that took effect; failing that, all members together do.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
-        let missing = self
-            .core
-            .others()
-            .into_iter()
-            .filter(|peer| !recollection.informants.contains(peer));
-        let asked = join_all(
-            missing.map(|peer| async move { (peer, self.members.exchange_members(peer).await) }),
-        )
-        .await;
-        recollection.informants.extend(
-            asked
-                .into_iter()
-                .filter(|(_, has_reported)| *has_reported)
-                .map(|(peer, _)| peer),
-        );
+        let mut missing = self.core.others();
+        missing.retain(|peer| !recollection.informants.contains(peer));
+        recollection
+            .informants
+            .extend(self.members.exchange_with(missing).await);
         // The peers may have reported further members.
         let others = self.core.others();
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes
@@ -388,16 +359,9 @@ impl CatchUp {
     /// Whether each partition was pulled from N − W + 1 voting owners, or from all other owners. During a layout change, this
     /// applies to both the old and the new owner set, if this node is in it. Removed members are ignored.
     fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
-        let view = self.core.coordinator.view().load();
-        let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
-            let write = self.core.coordinator.least_copies(owners.len(), write);
-            let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
-            let responders = |id: &NodeId| {
-                recollection
-                    .responders
-                    .get(&region.partition)
-                    .and_then(|responders| responders.get(id))
-            };
+        let view = self.core.view();
+        let enough = |region: Region, owners: &[NodeId], need: usize| {
+            let responders = |id: &NodeId| recollection.responders.get(&region.partition)?.get(id);
             let is_there = |id: &&NodeId| **id != self.core.me && view.nodes.contains_key(id);
             let votes = owners
                 .iter()
@@ -412,33 +376,39 @@ impl CatchUp {
                         .filter(is_there)
                         .all(|id| responders(id).is_some()))
         };
-        let kinds = |partition| self.core.coordinator.terms().kinds(&view, partition);
-        self.held().into_iter().flat_map(kinds).all(|kind| {
-            let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
-            owner_sets
-                .into_iter()
-                .all(|owners| !owners.contains(&self.core.me) || enough(kind, owners))
-        })
+        !self.any_owner_set(&view, |region, owners, need| !enough(region, owners, need))
     }
 
     /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
-        let view = self.core.coordinator.view().load();
-        let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
-            let write = self.core.coordinator.least_copies(owners.len(), write);
-            let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
+        let view = self.core.view();
+        let lacks = |region: Region, owners: &[NodeId], need: usize| {
             let votes = owners
                 .iter()
                 .filter(|id| recollection.has_pulled(**id, region.partition))
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
-        let kinds = |partition| self.core.coordinator.terms().kinds(&view, partition);
-        self.held().into_iter().flat_map(kinds).any(|kind| {
-            let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
-            owner_sets
-                .into_iter()
-                .any(|owners| owners.contains(&self.core.me) && lacks(kind, owners))
+        self.any_owner_set(&view, lacks)
+    }
+
+    /// Whether `test` holds for any current or future owner set that includes this node. Its last argument is the number of other
+    /// owners that intersect every write quorum.
+    fn any_owner_set(
+        &self,
+        view: &ClusterView,
+        test: impl Fn(Region, &[NodeId], usize) -> bool,
+    ) -> bool {
+        let kinds = |partition| self.core.terms().kinds(view, partition);
+        let mut kinds = self.held().into_iter().flat_map(kinds);
+        kinds.any(|(region, write)| {
+            let sets = [view.ring.owners_of(region), view.pending_owners(region)];
+            let mut mine = sets.into_iter().filter(|owners| owners.contains(&view.me));
+            mine.any(|owners| {
+                let write = self.core.coordinator.least_copies(owners.len(), write);
+                let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
+                test(region, owners, need)
+            })
         })
     }
 
@@ -450,14 +420,8 @@ impl CatchUp {
             if recollection.stand_ins.contains(&peer) {
                 continue;
             }
-            let pulled = self
-                .core
-                .coordinator
-                .syncs()
-                .sync_with(peer, &mine, Work::Repair)
-                .await;
-            if let Some(error) = pulled.ended {
-                tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
+            let pulled = self.core.sync_with(peer, &mine, Work::Repair).await;
+            if pulled.ended.is_some() {
                 return false;
             }
             recollection.stand_ins.insert(peer);
@@ -484,7 +448,7 @@ impl CatchUp {
     }
 
     fn coordinates_anything(&self) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         view.ring
             .partitions()
             .iter()
@@ -494,7 +458,7 @@ impl CatchUp {
     /// Whether this node has caught up as far as possible. While a member is down, the node may never become ready, because its
     /// actor id stays unconfirmed until it has to coordinate and takes a new one. It still counts in quorums.
     pub(crate) fn is_done(&self) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         self.core.is_ready()
             || view.nodes.values().any(|standing| !standing.live)
                 && self.core.health().votes
@@ -511,58 +475,39 @@ impl CatchUp {
             // Notify the previous coordinator before claiming terms: two nodes that both act as coordinator keep deposing each
             // other.
             let this = self.clone();
-            self.core
-                .env
-                .spawn(Box::pin(async move { this.gossip.ping_all().await }));
+            self.core.spawn(async move { this.gossip.ping_all().await });
         }
     }
 
     /// Returns the owned partitions that are not caught up, and the coordinated partitions in which this node is not
     /// authoritative.
     fn partitions_to_catch_up(&self) -> (Vec<Partition>, Vec<Partition>) {
-        let behind = self
-            .owned()
-            .into_iter()
-            .filter(|at| !self.core.coordinator.terms().is_caught_up(*at));
-        let unclaimed = self
-            .coordinated()
-            .into_iter()
-            .filter(|at| !self.core.coordinator.terms().is_authoritative(*at));
-        (behind.collect(), unclaimed.collect())
+        let (mut behind, mut unclaimed) = (self.owned(), self.coordinated());
+        behind.retain(|at| !self.core.terms().is_caught_up(*at));
+        unclaimed.retain(|at| !self.core.terms().is_authoritative(*at));
+        (behind, unclaimed)
     }
 
     /// Partitions that this node owns and coordinates.
     fn coordinated(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view().load();
-        self.owned()
-            .into_iter()
-            .filter(|partition| view.coordinator(*partition) == Some(self.core.me))
-            .collect()
+        self.core
+            .partitions(|view, at| view.owns(at) && view.coordinator(at) == Some(view.me))
     }
 
     /// Partitions that this node owns.
     pub(super) fn owned(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view().load();
-        view.ring
-            .partitions()
-            .iter()
-            .filter(|partition| view.owns(*partition))
-            .collect()
+        self.core.partitions(|view, at| view.owns(at))
     }
 
     /// Returns the partitions that this node owns, including those that it gains or loses in the current layout change.
     fn held(&self) -> Vec<Partition> {
-        let view = self.core.coordinator.view().load();
-        view.ring
-            .partitions()
-            .iter()
-            .filter(|partition| view.sharers(*partition).contains(&self.core.me))
-            .collect()
+        self.core
+            .partitions(|view, at| view.sharers(at).contains(&view.me))
     }
 
     /// Groups `partitions` by their other live owners, current or future.
     pub(super) fn co_owned(&self, partitions: &[Partition]) -> BTreeMap<NodeId, Vec<Partition>> {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let mut peers: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
         for partition in partitions {
             for peer in view
@@ -578,20 +523,10 @@ impl CatchUp {
 
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
     pub(crate) fn catch_up_again(&self) {
-        if self.core.coordinator.view().load().is_alone() {
+        if self.core.view().is_alone() {
             return;
         }
-        self.core.set_ready(false);
-        self.core
-            .replica()
-            .partitions()
-            .iter()
-            .for_each(|partition| {
-                self.core
-                    .coordinator
-                    .terms()
-                    .set_caught_up(partition, false)
-            });
+        self.mark_behind();
         self.core.catch_up_due.notify_one();
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use super::Node;
 use crate::base::id::NodeId;
@@ -58,14 +57,9 @@ impl Node {
         if !view.is_live(id) {
             return Err(NoDescription::Unreached);
         }
-        match timeout(
-            self.options.peer_timeout,
-            self.env
-                .call(id, &Request::Cluster(ClusterRequest::Describe)),
-        )
-        .await
-        {
-            Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
+        let request = Request::Cluster(ClusterRequest::Describe);
+        match self.ask(id, request).await {
+            Some(Response::Reply { reply, .. }) => Ok(reply),
             _ => Err(NoDescription::Slow),
         }
     }

@@ -49,7 +49,7 @@ impl Gossip {
             let others = self.core.others();
             let (due, wait) = self.liveness.detector().due(&others, self.liveness.now());
             for peer in due {
-                self.core.env.spawn(Box::pin(self.clone().ping(peer)));
+                self.core.spawn(self.clone().ping(peer));
             }
             self.members.refresh(false);
             let questionable = self
@@ -57,9 +57,7 @@ impl Gossip {
                 .detector()
                 .questionable(&others, self.liveness.now());
             for peer in questionable {
-                self.core
-                    .env
-                    .spawn(Box::pin(self.liveness.clone().probe_some(peer)));
+                self.core.spawn(self.liveness.clone().probe_some(peer));
             }
             // Sleep until the next ping is due, or a failed call makes a peer suspect.
             self.liveness.await_evidence(wait).await;
@@ -87,7 +85,7 @@ impl Gossip {
                 .terms
                 .is_empty()
             {
-                self.core.env.spawn(Box::pin(self.clone().ping(peer)));
+                self.core.spawn(self.clone().ping(peer));
             }
         }
     }
@@ -150,7 +148,7 @@ impl Gossip {
 
     /// Returns this node's uptime, and the members that it considers down or not ready.
     pub(super) fn outlook(&self) -> Outlook {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let misses = view
             .nodes
             .iter()

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::shared::NodeCore;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
+use crate::cluster::ClusterView;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
@@ -121,7 +122,7 @@ impl Handoff {
 
     /// Whether an owner's hints can be delivered: the owner is live, or it has left and the current owners receive them.
     fn takes_hints(&self, owner: NodeId) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         view.nodes.get(&owner).is_none_or(|standing| standing.live)
     }
 
@@ -161,11 +162,7 @@ impl Handoff {
         let (rows, bytes) = hints.iter().fold((0, 0), |sum, (.., delta)| {
             (sum.0 + delta.rows.len(), sum.1 + delta.weight())
         });
-        self.core
-            .coordinator
-            .throttle()
-            .take_rows(Work::Repair, rows, bytes)
-            .await;
+        self.core.pace_repair(rows, bytes).await;
         // Send all hints in order before waiting for any response.
         let sent: Vec<_> = hints
             .into_iter()
@@ -191,7 +188,7 @@ impl Handoff {
         owner: NodeId,
         delta: Delta,
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let holders = view.holders(delta.region);
         // The hint's owner may have left, or no longer hold the region. It may also be this node: a future owner is still a
         // stand-in by the old layout.
@@ -260,22 +257,8 @@ impl Handoff {
             // A restore waits for the handoff, and the usual pause would add seconds per region.
             return Duration::ZERO;
         }
-        let view = self.core.coordinator.view().load();
-        let owns_any = || {
-            view.ring
-                .partitions()
-                .iter()
-                .any(|partition| view.owns(partition))
-        };
-        if self
-            .core
-            .coordinator
-            .throttle()
-            .slice()
-            .foreground
-            .is_some()
-            && owns_any()
-        {
+        let slice = self.core.coordinator.throttle().slice();
+        if slice.foreground.is_some() && !self.core.partitions(ClusterView::owns).is_empty() {
             (took * REST.0).min(REST.1)
         } else {
             Duration::ZERO
@@ -283,17 +266,13 @@ impl Handoff {
     }
 
     fn to_give_back(&self) -> Vec<Region> {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let all_live = |region: Region| {
             view.holders(region)
                 .iter()
                 .all(|owner| view.is_live(*owner))
         };
-        let mut held = self
-            .core
-            .replica()
-            .reclaimer()
-            .regions_outside(|region| self.keeps(region));
+        let mut held = self.core.regions_outside(|region| self.keeps(region));
         held.retain(|region| {
             all_live(*region) || !self.core.replica().hints().any_in(region.partition)
         });
@@ -303,7 +282,7 @@ impl Handoff {
     /// Whether this node must keep a region: it is a replica of the region, or it coordinates for owners that are not ready and
     /// needs the fetched rows to evaluate commands.
     fn keeps(&self, region: Region) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         view.holds(region)
             || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
     }
@@ -354,15 +333,9 @@ impl Handoff {
 
     /// Returns the live owners of a region with their incarnations, or `None` if they cannot form a write quorum.
     fn takers(&self, region: Region) -> Option<BTreeMap<NodeId, u64>> {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let owners = view.holders(region);
-        let live = owners
-            .iter()
-            .filter_map(|owner| view.nodes.get(owner))
-            .filter(|standing| standing.live);
-        let live: BTreeMap<NodeId, u64> = live
-            .map(|owner| (owner.member.id, owner.member.incarnation))
-            .collect();
+        let live = live_incarnations(&view, &owners);
         let votes = live.keys().filter(|owner| view.counts(**owner)).count();
         let need = usize::from(self.core.coordinator.quorums().write_of(region.db))
             .clamp(1, owners.len().max(1));
@@ -394,17 +367,8 @@ impl Handoff {
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
     pub(super) async fn offer(&self, region: Region) -> bool {
         let view = self.core.coordinator.view().load_full();
-        let owners = view
-            .ring
-            .owners_of(region)
-            .iter()
-            .filter(|owner| **owner != self.core.me);
-        let live = owners
-            .filter_map(|owner| view.nodes.get(owner))
-            .filter(|standing| standing.live);
-        let live: BTreeMap<NodeId, u64> = live
-            .map(|owner| (owner.member.id, owner.member.incarnation))
-            .collect();
+        let mut live = live_incarnations(&view, view.ring.owners_of(region));
+        live.remove(&self.core.me);
         // Use the longest timeout, since the caller does not count its attempts.
         let mut given = Given {
             timeouts: timeouts::node::PULL_DOUBLINGS,
@@ -416,8 +380,7 @@ impl Handoff {
 
     /// Pulls a region that `from` is handing off.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
-        if !self.core.replica().knows(region) || !self.core.coordinator.view().load().holds(region)
-        {
+        if !self.core.replica().knows(region) || !self.core.view().holds(region) {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
         match self
@@ -439,4 +402,11 @@ fn has_it(answer: &Result<Response, CallError>) -> bool {
         answer,
         Ok(Response::Done | Response::NonVoting | Response::Deposed(_) | Response::Conflict)
     )
+}
+
+/// Returns the live nodes among `owners`, with their incarnations.
+fn live_incarnations(view: &ClusterView, owners: &[NodeId]) -> BTreeMap<NodeId, u64> {
+    let known = owners.iter().filter_map(|owner| view.nodes.get(owner));
+    let live = known.filter(|it| it.live).map(|it| &it.member);
+    live.map(|it| (it.id, it.incarnation)).collect()
 }

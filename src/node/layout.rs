@@ -154,11 +154,7 @@ impl LayoutChanges {
         let mut membership = self.members.lock();
         self.note_pulling(&membership);
         let changing = membership.layouts.change().is_some();
-        if !membership
-            .members
-            .get(&self.core.me)
-            .is_some_and(Member::is_present)
-        {
+        if !is_present(&membership, self.core.me) {
             return false;
         }
         let founded = self.found(&mut membership);
@@ -177,19 +173,13 @@ impl LayoutChanges {
         if membership.settled().version() > before {
             tracing::info!("Layout {} is in force", membership.settled().version());
         }
-        if !membership
-            .members
-            .get(&self.core.me)
-            .is_some_and(Member::is_present)
-        {
+        if !is_present(&membership, self.core.me) {
             self.part();
             return false;
         }
         self.members.keep(&membership);
         drop(membership);
-        self.members.refresh(true);
-        self.spread();
-        self.core.layout_due.notify_one();
+        self.announce();
         true
     }
 
@@ -209,22 +199,16 @@ impl LayoutChanges {
     /// restarts before any peer has learned of it leaves again.
     fn part(self: &Arc<Self>) {
         let this = self.clone();
-        self.core.env.spawn(Box::pin(async move {
+        self.core.spawn(async move {
             while !this.core.is_stopping() {
                 let others = this.core.others_live(this.core.me);
-                let exchanged = join_all(
-                    others
-                        .into_iter()
-                        .map(|peer| this.members.exchange_members(peer)),
-                )
-                .await;
-                if exchanged.contains(&true) {
+                if !this.members.exchange_with(others).await.is_empty() {
                     this.finish_commands().await;
                     return this.members.leave();
                 }
                 sleep(PAUSE).await;
             }
-        }));
+        });
     }
 
     /// Whether a client command may be waiting for large work. Only members receive progress reports, so this node must not leave
@@ -244,7 +228,7 @@ impl LayoutChanges {
 
     /// Whether the current cluster view reflects the partition ownership in `membership`.
     fn acts_by(&self, membership: &Membership) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
@@ -274,12 +258,7 @@ impl LayoutChanges {
             news = true;
         }
         let staged = membership.staged();
-        let removed = |id: &NodeId| {
-            !membership
-                .members
-                .get(id)
-                .is_some_and(|member| member.is_present())
-        };
+        let removed = |id: &NodeId| !is_present(membership, *id);
         // Wait until the peers know this node's health. Otherwise they would find too few of the new owners available.
         let has_met = self.liveness.now()
             >= timeouts::node::first_contact(self.core.options.failure_timeout)
@@ -303,29 +282,25 @@ impl LayoutChanges {
 
     /// Whether this node has handed off all its regions and hints.
     fn holds_nothing(&self) -> bool {
-        let kept = self
-            .core
-            .replica()
-            .hints()
-            .stats()
-            .values()
-            .any(|kept| kept.count > 0);
-        !kept
-            && self
-                .core
-                .replica()
-                .reclaimer()
-                .regions_outside(|_| false)
-                .is_empty()
+        let hints = self.core.replica().hints().stats();
+        hints.values().all(|kept| kept.count == 0)
+            && self.core.regions_outside(|_| false).is_empty()
+    }
+
+    /// Applies a changed membership to the view, notifies peers, and wakes the layout loop.
+    fn announce(self: &Arc<Self>) {
+        self.members.refresh(true);
+        self.spread();
+        self.core.layout_due.notify_one();
     }
 
     /// Sends the membership to up to [`NOTIFIED_AT_ONCE`] live peers. The others learn of it through pings.
     pub(super) fn spread(self: &Arc<Self>) {
         for peer in self.core.some_live(self.core.me, NOTIFIED_AT_ONCE) {
             let this = self.clone();
-            self.core.env.spawn(Box::pin(async move {
+            self.core.spawn(async move {
                 this.members.exchange_members(peer).await;
-            }));
+            });
         }
     }
 
@@ -428,9 +403,7 @@ impl LayoutChanges {
         if news {
             metrics::TRANSFERRED_PARTITIONS.add(partitions.len() as u64);
             self.transfer.lock().partitions += partitions.len();
-            self.members.refresh(true);
-            self.spread();
-            self.core.layout_due.notify_one();
+            self.announce();
         }
         news
     }
@@ -444,15 +417,14 @@ impl LayoutChanges {
         edit: &LayoutRequest,
         commit: bool,
     ) -> Result<(), LayoutError> {
-        match edit {
-            // A removal does not require readiness: the remaining nodes may be unable to catch up until the member is removed.
-            LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_) => {
-                self.check_liveness_known()?
-            }
-            _ => self.check_informed()?,
-        }
         // A removed member is taken out of the layout automatically, even if this commit fails.
         let is_sure = matches!(edit, LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_));
+        // A removal does not require readiness: the remaining nodes may be unable to catch up until the member is removed.
+        if is_sure {
+            self.check_liveness_known()?;
+        } else {
+            self.check_informed()?;
+        }
         let commits = commit && (!is_sure || self.check_informed().is_ok());
         let proposed = self.decide(|next| {
             next.settle_on(next.settled());
@@ -535,9 +507,7 @@ impl LayoutChanges {
             *membership = next;
             decided
         };
-        self.members.refresh(true);
-        self.spread();
-        self.core.layout_due.notify_one();
+        self.announce();
         Ok(decided)
     }
 
@@ -575,10 +545,7 @@ impl LayoutChanges {
                 Ok(vec![Subject::Member(*node)])
             }
             LayoutRequest::Leave(node) => {
-                next.members
-                    .get(node)
-                    .filter(|member| member.is_present())
-                    .ok_or(LayoutError::NotPresent)?;
+                own_place(next, *node)?;
                 next.stage_departure(*node);
                 Ok(vec![Subject::Member(*node)])
             }
@@ -618,7 +585,7 @@ impl LayoutChanges {
             .get(&id)
             .map(|member| member.name.clone())
             .unwrap_or_default();
-        if id == self.core.me || self.core.coordinator.view().load().is_live(id) {
+        if id == self.core.me || self.core.view().is_live(id) {
             return Err(LayoutError::Live { name, id });
         }
         if next.remove(id) {
@@ -694,4 +661,8 @@ fn own_place(members: &Membership, node: NodeId) -> Result<Placement, LayoutErro
         weight: member.weight,
         zone: member.zone.clone(),
     })
+}
+
+fn is_present(membership: &Membership, id: NodeId) -> bool {
+    membership.members.get(&id).is_some_and(Member::is_present)
 }

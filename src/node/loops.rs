@@ -13,7 +13,7 @@ use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::{LargeRequest, Request};
 use crate::replica::Intake;
-use crate::replication::repair::throttle::{INTERVAL, Work};
+use crate::replication::repair::throttle::INTERVAL;
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);
 /// How often to check for blocked clients whose keys have data.
@@ -104,11 +104,7 @@ impl Chores {
         committer.wait(ticket).await.map_err(stored)?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            self.core
-                .coordinator
-                .throttle()
-                .take_rows(Work::Repair, PURGE_BATCH, 0)
-                .await;
+            self.core.pace_repair(PURGE_BATCH, 0).await;
             let replica = self.core.replica().clone();
             let step = blocking(&*self.core.env, move || {
                 replica.reclaimer().purge(region, ticket, &row, PURGE_BATCH)
@@ -129,16 +125,9 @@ impl Chores {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
-            self.core
-                .coordinator
-                .tombstones()
-                .reconcile_counters(region, &ended)
-                .await?;
-            self.core
-                .coordinator
-                .tombstones()
-                .forget_clears(region, &ended)
-                .await?;
+            let tombstones = self.core.coordinator.tombstones();
+            tombstones.reconcile_counters(region, &ended).await?;
+            tombstones.forget_clears(region, &ended).await?;
         }
         Ok(())
     }
@@ -164,13 +153,7 @@ impl Chores {
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.core
-                .coordinator
-                .throttle()
-                .take_rows(
-                    Work::Repair,
-                    if from.is_some() { PURGE_BATCH } else { 0 },
-                    0,
-                )
+                .pace_repair(if from.is_some() { PURGE_BATCH } else { 0 }, 0)
                 .await;
         }
         // The purge must be committed before the record that these rows are hidden is dropped.

@@ -94,21 +94,16 @@ impl Members {
         if self.core.is_stopping() {
             return;
         }
-        let changed = {
-            let mut mine = self.membership.lock();
-            let before = mine.clone();
-            let changed = mine.merge(theirs);
-            if changed {
-                self.reconcile_own_record(&mut mine, before.members.get(&self.core.me).cloned());
-                self.note_incarnations(&mine, &before);
-                self.keep_owners(&mut mine, &before);
-                self.note_refusal(&mine, &before);
-                self.former_addresses.lock().note_moves(&before, &mine);
-                self.keep(&mine);
-            }
-            changed
-        };
-        if changed {
+        let mut mine = self.membership.lock();
+        let before = mine.clone();
+        if mine.merge(theirs) {
+            self.reconcile_own_record(&mut mine, before.members.get(&self.core.me).cloned());
+            self.note_incarnations(&mine, &before);
+            self.keep_owners(&mut mine, &before);
+            self.note_refusal(&mine, &before);
+            self.former_addresses.lock().note_moves(&before, &mine);
+            self.keep(&mine);
+            drop(mine);
             self.refresh(true);
             self.core.layout_due.notify_one();
             self.core.transfer_due.notify_one();
@@ -201,7 +196,7 @@ impl Members {
     /// Returns the addresses at which to search for unreachable members: `seeds` and former addresses, except those of live
     /// members. The result is empty if all members are live.
     pub(crate) fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
             if let Some(change) = former.clear() {
@@ -398,11 +393,7 @@ impl Members {
             let ids = || membership.present().map(|member| member.id);
             let of = |id: NodeId| {
                 if detector.is_live(id, now) {
-                    PeerStatus {
-                        live: true,
-                        health: detector.health(id),
-                        via: None,
-                    }
+                    PeerStatus::live(detector.health(id))
                 } else {
                     PeerStatus {
                         via: detector.way_to(id, now, ids()),
@@ -410,11 +401,7 @@ impl Members {
                     }
                 }
             };
-            let own = PeerStatus {
-                live: true,
-                health: own,
-                via: None,
-            };
+            let own = PeerStatus::live(own);
             ids()
                 .map(|id| (id, if id == self.core.me { own } else { of(id) }))
                 .collect::<BTreeMap<_, _>>()
@@ -480,12 +467,7 @@ impl Members {
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
-        came_up.for_each(|id| {
-            self.core
-                .coordinator
-                .terms()
-                .doubt_grants_of(*id, &new.ring)
-        });
+        came_up.for_each(|id| self.core.terms().doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // A starting node discovers its peers one by one, so a partition's coordinator may change several times.
         let changes_hands =
@@ -497,7 +479,6 @@ impl Members {
             .filter(changes_hands)
             .filter_map(|at| Some((at, new.coordinator(at)?)));
         self.core
-            .coordinator
             .terms()
             .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
@@ -511,19 +492,15 @@ impl Members {
                 changing
                     && self
                         .core
-                        .coordinator
                         .terms()
                         .kinds(new, partition)
                         .into_iter()
                         .any(gained)
             };
             if moved && !new.is_alone() {
-                self.core
-                    .coordinator
-                    .terms()
-                    .set_caught_up(partition, false);
+                self.core.terms().set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.core.coordinator.terms().revoke_authority(partition);
+                self.core.terms().revoke_authority(partition);
             }
         }
         self.core.catch_up_due.notify_one();
@@ -565,14 +542,17 @@ impl Members {
         }
     }
 
+    /// Exchanges memberships with several peers concurrently. Returns the peers that responded.
+    pub(super) async fn exchange_with(&self, peers: Vec<NodeId>) -> Vec<NodeId> {
+        let exchange = |peer| async move { self.exchange_members(peer).await.then_some(peer) };
+        let responders = join_all(peers.into_iter().map(exchange)).await;
+        responders.into_iter().flatten().collect()
+    }
+
     /// Exchanges memberships with a peer. Returns whether the peer responded.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
-        let call = self.core.env.call(
-            peer,
-            &Request::Cluster(ClusterRequest::Members(self.membership())),
-        );
-        let Ok(Ok(Response::Members(theirs))) = timeout(self.core.options.peer_timeout, call).await
-        else {
+        let request = Request::Cluster(ClusterRequest::Members(self.membership()));
+        let Some(Response::Members(theirs)) = self.core.ask(peer, request).await else {
             return false;
         };
         self.learn(&theirs);
@@ -650,6 +630,16 @@ pub(crate) struct PeerStatus {
     via: Option<NodeId>,
 }
 
+impl PeerStatus {
+    fn live(health: Health) -> PeerStatus {
+        PeerStatus {
+            live: true,
+            health,
+            via: None,
+        }
+    }
+}
+
 /// Returns the status of every member, using `own` for this node and `others` for its peers.
 pub(crate) fn standings(
     membership: &Membership,
@@ -659,11 +649,7 @@ pub(crate) fn standings(
 ) -> BTreeMap<NodeId, Standing> {
     let standing = |member: &Member| {
         let seen = if member.id == me {
-            PeerStatus {
-                live: true,
-                health: own,
-                via: None,
-            }
+            PeerStatus::live(own)
         } else {
             others(member.id)
         };

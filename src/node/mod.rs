@@ -27,9 +27,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub(crate) use self::backup::{
-    BackupCoverage, BackupError, BackupInventory, BackupStatus, Backups, Listing,
-};
+pub(crate) use self::backup::{BackupCoverage, BackupError, BackupInventory, Backups, Listing};
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::current::CurrentNode;
 pub(crate) use self::describe::Describes;
@@ -237,10 +235,6 @@ impl Node {
         self.spawn(self.chores.clone().queues_loop());
         self.spawn(self.chores.clone().siblings_loop());
         self.spawn(intents::settle_loop(self.clone()));
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.env.spawn(Box::pin(task));
     }
 
     /// Returns this node's own member record.

@@ -4,8 +4,6 @@
 //! all its data. Damaged owners replace their stores one at a time, in id order, so that their partitions keep a quorum. They
 //! recognize each other by the not-ready state.
 
-use tokio::time::timeout;
-
 use super::Node;
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Clock;
@@ -109,10 +107,8 @@ impl Node {
             if theirs.covers(&mine) {
                 break;
             }
-            let call = self
-                .env
-                .call(*peer, &Request::Sync(SyncRequest::Snapshot(region)));
-            if let Ok(Ok(Response::Snapshot(it))) = timeout(self.options.peer_timeout, call).await {
+            let request = Request::Sync(SyncRequest::Snapshot(region));
+            if let Some(Response::Snapshot(it)) = self.ask(*peer, request).await {
                 theirs.join(&it.clock);
             }
         }

@@ -3,15 +3,22 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use arc_swap::Guard;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::NodeOptions;
 use super::resign::Resignation;
-use crate::base::id::NodeId;
-use crate::cluster::{DiskRoom, Health};
+use crate::base::id::{NodeId, Partition, Region};
+use crate::cluster::{ClusterView, DiskRoom, Health};
 use crate::env::Env;
+use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
 use crate::replication::Coordinator;
+use crate::replication::repair::sync::Pulled;
+use crate::replication::repair::throttle::Work;
+use crate::replication::write::term::HeldTerms;
+use crate::storage::Space;
 
 /// The state that every part of a node may use, and the signals by which they wake each other.
 pub struct NodeCore {
@@ -69,7 +76,61 @@ impl NodeCore {
     }
 
     pub fn replica(&self) -> &Arc<Replica> {
-        &self.coordinator.replica()
+        self.coordinator.replica()
+    }
+
+    pub(super) fn view(&self) -> Guard<Arc<ClusterView>> {
+        self.coordinator.view().load()
+    }
+
+    pub(super) fn terms(&self) -> &HeldTerms {
+        self.coordinator.terms()
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.env.spawn(Box::pin(task));
+    }
+
+    /// Calls a peer. Returns `None` if the call fails or exceeds the peer timeout.
+    pub(super) async fn ask(&self, peer: NodeId, request: Request) -> Option<Response> {
+        let call = self.env.call(peer, &request);
+        timeout(self.options.peer_timeout, call).await.ok()?.ok()
+    }
+
+    /// Waits until the background throttle admits this much repair work.
+    pub(super) async fn pace_repair(&self, rows: usize, bytes: usize) {
+        let throttle = self.coordinator.throttle();
+        throttle.take_rows(Work::Repair, rows, bytes).await;
+    }
+
+    /// Pulls partitions from a peer, and logs a failure.
+    pub(super) async fn sync_with(&self, peer: NodeId, some: &[Partition], work: Work) -> Pulled {
+        let pulled = self.coordinator.syncs().sync_with(peer, some, work).await;
+        if let Some(error) = &pulled.ended {
+            tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
+        }
+        pulled
+    }
+
+    /// Returns the stored regions for which `keeps` is false.
+    pub(super) fn regions_outside(&self, keeps: impl Fn(Region) -> bool) -> Vec<Region> {
+        self.replica().reclaimer().regions_outside(keeps)
+    }
+
+    /// Returns the partitions that satisfy `test` in the current view.
+    pub(super) fn partitions(
+        &self,
+        test: impl Fn(&ClusterView, Partition) -> bool,
+    ) -> Vec<Partition> {
+        let view = self.view();
+        let all = view.ring.partitions().iter();
+        all.filter(|at| test(&view, *at)).collect()
+    }
+
+    /// Reads a big-endian number from [`Space::Node`]; `None` if it is missing or unreadable.
+    pub(crate) fn stored_number(&self, key: &[u8]) -> Option<u64> {
+        let raw = self.replica().store().get(Space::Node, key).ok()??;
+        raw.first_chunk().copied().map(u64::from_be_bytes)
     }
 
     pub fn options(&self) -> &NodeOptions {
@@ -80,8 +141,7 @@ impl NodeCore {
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
         // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies.
-        let is_damaged =
-            self.replica().damage().concerns_store() && !self.coordinator.view().load().is_alone();
+        let is_damaged = self.replica().damage().concerns_store() && !self.view().is_alone();
         may && !is_damaged && self.replica().intake().takes(Intake::All)
     }
 
@@ -117,15 +177,13 @@ impl NodeCore {
 
     /// Whether this node has peers and none of them is live.
     pub(crate) fn is_isolated(&self) -> bool {
-        let view = self.coordinator.view().load();
+        let view = self.view();
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }
 
     /// All other members.
     pub(super) fn others(&self) -> Vec<NodeId> {
-        self.coordinator
-            .view()
-            .load()
+        self.view()
             .nodes
             .keys()
             .copied()
@@ -134,7 +192,7 @@ impl NodeCore {
     }
 
     pub(super) fn others_live(&self, but: NodeId) -> Vec<NodeId> {
-        let view = self.coordinator.view().load();
+        let view = self.view();
         self.others()
             .into_iter()
             .filter(|id| *id != but && view.is_live(*id))
@@ -151,9 +209,7 @@ impl NodeCore {
     }
 
     pub(super) fn name_of(&self, id: NodeId) -> String {
-        self.coordinator
-            .view()
-            .load()
+        self.view()
             .nodes
             .get(&id)
             .map(|standing| standing.member.name.clone())

@@ -21,13 +21,6 @@ const AT_ONCE: usize = 32;
 /// A partition and another of its owners.
 type Pair = (Partition, NodeId);
 
-/// When each partition was last compared with each other owner.
-struct Verified {
-    began: Instant,
-    state: Mutex<State>,
-    wakeup: Notify,
-}
-
 #[derive(Default)]
 struct State {
     verified: BTreeMap<Pair, Instant>,
@@ -68,45 +61,21 @@ pub struct SyncStatus {
     pub wanted: usize,
 }
 
-impl Verified {
-    pub(crate) fn new() -> Verified {
-        Verified {
-            began: Instant::now(),
-            state: Mutex::default(),
-            wakeup: Notify::new(),
-        }
-    }
-
-    fn note(&self, peer: NodeId, partitions: &[Partition]) {
-        let mut state = self.state.lock();
-        for partition in partitions {
-            state.verified.insert((*partition, peer), Instant::now());
-            state.wanted.remove(&(*partition, peer));
-        }
-    }
-
-    fn of(&self, (partition, peer): Pair) -> Unverified {
-        let at = self.state.lock().verified.get(&(partition, peer)).copied();
-        Unverified {
-            partition,
-            peer,
-            age: at.unwrap_or(self.began).elapsed(),
-            once: at.is_some(),
-        }
-    }
-}
-
 /// Schedules the comparisons of partitions with their other owners.
 pub struct SyncSchedule {
     core: Arc<NodeCore>,
-    verified: Verified,
+    began: Instant,
+    state: Mutex<State>,
+    wakeup: Notify,
 }
 
 impl SyncSchedule {
     pub(super) fn new(core: &Arc<NodeCore>) -> Arc<SyncSchedule> {
         Arc::new(SyncSchedule {
             core: core.clone(),
-            verified: Verified::new(),
+            began: Instant::now(),
+            state: Mutex::default(),
+            wakeup: Notify::new(),
         })
     }
 
@@ -117,7 +86,7 @@ impl SyncSchedule {
             let jitter = Duration::from_millis(
                 self.core.env.random() % (pause.as_millis() as u64 / 2).max(1),
             );
-            let _ = timeout(pause + jitter, self.verified.wakeup.notified()).await;
+            let _ = timeout(pause + jitter, self.wakeup.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.due() {
                 if !away.contains(&peer) && !self.compare(peer, &partitions).await {
@@ -130,8 +99,8 @@ impl SyncSchedule {
     /// Returns the comparisons that are due, as batches of partitions per peer, oldest first.
     fn due(&self) -> Vec<(NodeId, Vec<Partition>)> {
         let after = self.core.options.sync_interval - self.core.options.sync_interval / STEPS;
-        let wanted = self.verified.state.lock().wanted.clone();
-        let view = self.core.coordinator.view().load();
+        let wanted = self.state.lock().wanted.clone();
+        let view = self.core.view();
         let mut due = self.sync_pairs();
         due.retain(|pair| {
             view.is_live(pair.peer)
@@ -139,10 +108,7 @@ impl SyncSchedule {
         });
         due.sort_by_key(|pair| std::cmp::Reverse(pair.age));
         let mut batches: Vec<(NodeId, Vec<Partition>)> = Vec::new();
-        for Unverified {
-            partition, peer, ..
-        } in due
-        {
+        for (partition, peer) in due.iter().map(|pair| (pair.partition, pair.peer)) {
             match batches
                 .iter_mut()
                 .find(|(with, some)| *with == peer && some.len() < AT_ONCE)
@@ -155,34 +121,37 @@ impl SyncSchedule {
     }
 
     async fn compare(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
-        self.verified.state.lock().running = Some((peer, partitions.len()));
-        let pulled = self
-            .core
-            .coordinator
-            .syncs()
-            .sync_with(peer, partitions, Work::Repair)
-            .await;
-        self.verified.state.lock().running = None;
+        self.state.lock().running = Some((peer, partitions.len()));
+        let pulled = self.core.sync_with(peer, partitions, Work::Repair).await;
+        self.state.lock().running = None;
         self.note_verified(peer, &pulled.partitions);
-        if let Some(error) = &pulled.ended {
-            tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
-        }
+
         pulled.ended.is_none()
     }
 
     /// Records that these partitions were fully pulled from `peer`.
     pub(super) fn note_verified(&self, peer: NodeId, partitions: &[Partition]) {
-        self.verified.note(peer, partitions);
+        let mut state = self.state.lock();
+        for partition in partitions {
+            state.verified.insert((*partition, peer), Instant::now());
+            state.wanted.remove(&(*partition, peer));
+        }
+    }
+
+    fn unverified(&self, (partition, peer): Pair) -> Unverified {
+        let at = self.state.lock().verified.get(&(partition, peer)).copied();
+        Unverified {
+            partition,
+            peer,
+            age: at.unwrap_or(self.began).elapsed(),
+            once: at.is_some(),
+        }
     }
 
     /// Every pair of a partition of this node and another owner of it.
     pub fn sync_pairs(&self) -> Vec<Unverified> {
-        let view = self.core.coordinator.view().load();
-        let mine = view
-            .ring
-            .partitions()
-            .iter()
-            .filter(|partition| view.owns(*partition));
+        let view = self.core.view();
+        let mine = self.core.partitions(|_, at| view.owns(at)).into_iter();
         let others = |partition| {
             view.ring
                 .owners(partition)
@@ -190,7 +159,7 @@ impl SyncSchedule {
                 .filter(|owner| **owner != self.core.me)
         };
         mine.flat_map(|partition| {
-            others(partition).map(move |peer| self.verified.of((partition, *peer)))
+            others(partition).map(move |peer| self.unverified((partition, *peer)))
         })
         .collect()
     }
@@ -199,12 +168,12 @@ impl SyncSchedule {
     pub fn sync_status(&self) -> SyncStatus {
         let period = self.core.options.sync_interval;
         let pairs = self.sync_pairs();
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let oldest = |pairs: &mut dyn Iterator<Item = &Unverified>| {
             pairs.max_by_key(|pair| pair.age).copied()
         };
         let overdue = || pairs.iter().filter(|pair| pair.age > period * 2);
-        let state = self.verified.state.lock();
+        let state = self.state.lock();
         SyncStatus {
             period,
             pairs: pairs.len(),
@@ -227,12 +196,11 @@ impl SyncSchedule {
         let mut pairs = self.sync_pairs();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));
         pairs.retain(|pair| peer.is_none_or(|peer| peer == pair.peer));
-        self.verified
-            .state
+        self.state
             .lock()
             .wanted
             .extend(pairs.iter().map(|pair| (pair.partition, pair.peer)));
-        self.verified.wakeup.notify_one();
+        self.wakeup.notify_one();
         pairs.len()
     }
 }

@@ -164,12 +164,14 @@ impl Liveness {
 
     /// Whether a member responds to a new call, with an incarnation no later than `incarnation`.
     pub(super) async fn answers(&self, node: NodeId, incarnation: u64) -> bool {
-        let call = self.core.env.call(
-            node,
-            &Request::Cluster(ClusterRequest::Probe { node, incarnation }),
-        );
-        let answer = timeout(self.core.options.peer_timeout, call).await;
-        matches!(answer, Ok(Ok(Response::LastContact(Some(_)))))
+        let answer = self.last_contact(node, node, incarnation).await;
+        matches!(answer, Some(Response::LastContact(Some(_))))
+    }
+
+    /// Asks the peer `at` for its last contact with `node`.
+    async fn last_contact(&self, at: NodeId, node: NodeId, incarnation: u64) -> Option<Response> {
+        let probe = ClusterRequest::Probe { node, incarnation };
+        self.core.ask(at, Request::Cluster(probe)).await
     }
 
     /// Whether any live peer reaches a member, or the member reaches this node, with an incarnation no later than `incarnation`.
@@ -206,23 +208,12 @@ impl Liveness {
     /// Asks `witnesses` for their last contact with a member. Returns whether any of them reaches it.
     async fn probe(&self, about: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
-            let call = self.core.env.call(
-                witness,
-                &Request::Cluster(ClusterRequest::Probe {
-                    node: about,
-                    incarnation,
-                }),
-            );
-            let Ok(Ok(Response::LastContact(ago))) =
-                timeout(self.core.options.peer_timeout, call).await
-            else {
+            let answer = self.last_contact(witness, about, incarnation).await;
+            let Some(Response::LastContact(ago)) = answer else {
                 return false;
             };
             let ago = ago.map(Duration::from_millis);
-            self.watch
-                .detector
-                .lock()
-                .testified(about, witness, self.watch.now(), ago);
+            self.detector().testified(about, witness, self.now(), ago);
             ago.is_some_and(|ago| ago <= self.core.options.failure_timeout)
         });
         join_all(asked).await.into_iter().any(|reached| reached)
@@ -241,7 +232,7 @@ impl Liveness {
 
     /// Whether every live peer also considers this node live.
     pub(crate) fn is_known_to_all(&self) -> bool {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core

@@ -64,8 +64,8 @@ async fn exchange(
                 break response(status, "unsupported request\n", false);
             }
             Parsed::Partial => {
-                let room = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
-                if (&mut stream).take(room).read_buf(&mut input).await? == 0 {
+                let capacity = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
+                if (&mut stream).take(capacity).read_buf(&mut input).await? == 0 {
                     return Ok(());
                 }
             }

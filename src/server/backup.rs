@@ -6,7 +6,7 @@ use super::Server;
 use super::observe::system::now_ms;
 use super::operate::int;
 use crate::config::Config;
-use crate::node::{BackupError, BackupInventory, BackupStatus, Listing, Node};
+use crate::node::{BackupError, BackupInventory, Listing, Node};
 use crate::resp::Reply;
 
 impl Server {
@@ -24,22 +24,8 @@ impl Server {
 
 /// Returns the status of the running or most recent backup operation.
 pub(super) fn backups(node: &Node, config: &Config) -> Reply {
-    let BackupStatus {
-        stage,
-        name,
-        began_ms,
-        ended_ms,
-        regions,
-        rows,
-        keys_written,
-        keys_existing,
-        keys_ended,
-        users,
-        libraries,
-        error,
-        skipped,
-        coverage,
-    } = node.backups.backup_status();
+    let status = node.backups.backup_status();
+    let is_running = status.is_running();
     let text = |text: String| {
         if text.is_empty() {
             Reply::Nil
@@ -47,23 +33,27 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
             Reply::bulk(text)
         }
     };
-    let end = if ended_ms > 0 { ended_ms } else { now_ms() };
+    let end = if status.ended_ms > 0 {
+        status.ended_ms
+    } else {
+        now_ms()
+    };
     Reply::map([
-        ("stage", Reply::bulk_static(stage.name())),
-        ("name", text(name)),
-        ("running", Reply::Bool(began_ms > 0 && ended_ms == 0)),
+        ("stage", Reply::bulk_static(status.stage.name())),
+        ("name", text(status.name)),
+        ("running", Reply::Bool(is_running)),
         (
             "took-ms",
-            if began_ms > 0 {
-                int(end.saturating_sub(began_ms))
+            if status.began_ms > 0 {
+                int(end.saturating_sub(status.began_ms))
             } else {
                 Reply::Nil
             },
         ),
-        ("regions", int(regions)),
-        ("rows", int(rows)),
-        ("error", text(error.unwrap_or_default())),
-        ("skipped", texts(skipped)),
+        ("regions", int(status.regions)),
+        ("rows", int(status.rows)),
+        ("error", text(status.error.unwrap_or_default())),
+        ("skipped", texts(status.skipped)),
         ("shared", Reply::Bool(config.backup.location.is_some())),
         (
             "last-good-ms",
@@ -71,23 +61,17 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
         ),
         (
             "complete",
-            coverage.complete.map_or(Reply::Nil, Reply::Bool),
+            status.coverage.complete.map_or(Reply::Nil, Reply::Bool),
         ),
-        ("missing", texts(coverage.missing)),
-        ("unreachable", texts(coverage.unreachable)),
-        ("keys-written", int(keys_written)),
-        ("keys-existing", int(keys_existing)),
-        ("keys-ended", int(keys_ended)),
-        ("users-written", int(users.written)),
-        (
-            "users-skipped",
-            Reply::array(users.skipped.into_iter().map(Reply::Bulk)),
-        ),
-        ("libraries-written", int(libraries.written)),
-        (
-            "libraries-skipped",
-            Reply::array(libraries.skipped.into_iter().map(Reply::Bulk)),
-        ),
+        ("missing", texts(status.coverage.missing)),
+        ("unreachable", texts(status.coverage.unreachable)),
+        ("keys-written", int(status.keys_written)),
+        ("keys-existing", int(status.keys_existing)),
+        ("keys-ended", int(status.keys_ended)),
+        ("users-written", int(status.users.written)),
+        ("users-skipped", texts(status.users.skipped)),
+        ("libraries-written", int(status.libraries.written)),
+        ("libraries-skipped", texts(status.libraries.skipped)),
     ])
 }
 
@@ -105,15 +89,10 @@ pub(super) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
         let BackupInventory {
             entry, coverage, ..
         } = found;
-        let began = entry
-            .manifests
-            .iter()
-            .map(|manifest| manifest.began_ms / 1000)
-            .min();
+        let manifests = || entry.manifests.iter();
+        let began = manifests().map(|manifest| manifest.began_ms / 1000).min();
         let began = began.and_then(|second| Timestamp::from_second(second.cast_signed()).ok());
-        let bytes = entry
-            .manifests
-            .iter()
+        let bytes = manifests()
             .map(|manifest| manifest.summary.bytes)
             .fold(0, u64::saturating_add);
         Reply::map([
@@ -145,6 +124,6 @@ pub(super) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
     ])
 }
 
-fn texts(all: Vec<String>) -> Reply {
+fn texts(all: impl IntoIterator<Item = impl Into<bytes::Bytes>>) -> Reply {
     Reply::array(all.into_iter().map(Reply::bulk))
 }

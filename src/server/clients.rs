@@ -210,10 +210,6 @@ impl Clients {
         self.count.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }

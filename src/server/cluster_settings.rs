@@ -205,10 +205,8 @@ impl ClusterSettings {
 
     /// Submits the values to the store. A failed store receives them when it is reopened.
     fn store_settings(&self, values: &ClusterValues) {
-        let (node, row) = (
-            self.current.get(),
-            Change::put(Space::Node, KEY, values.to_bytes().to_vec()),
-        );
+        let node = self.current.get();
+        let row = Change::put(Space::Node, KEY, values.to_bytes().to_vec());
         if let Err(error) = node.replica().committer().submit([row], &[]) {
             tracing::warn!("the cluster's settings could not be stored: {error}");
         }
@@ -287,21 +285,12 @@ pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.given_leases().set_on(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
-    node.coordinator
-        .scripts()
-        .running()
-        .set_threshold(config.busy_reply_threshold);
-    node.coordinator
-        .scripts()
-        .running()
-        .set_timeout(config.script_timeout_ms);
+    let (scripts, cache) = (node.coordinator.scripts(), node.replica().row_cache());
+    scripts.running().set_threshold(config.busy_reply_threshold);
+    scripts.running().set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
-    node.replica()
-        .row_cache()
-        .set_stream_settings(config.stream_settings);
-    node.replica()
-        .row_cache()
-        .set_compact_limits(config.compact_limits);
+    cache.set_stream_settings(config.stream_settings);
+    cache.set_compact_limits(config.compact_limits);
     node.coordinator
         .publisher()
         .set_classes(Classes::of(&config.keyspace_events));

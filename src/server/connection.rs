@@ -213,10 +213,8 @@ impl Connection {
         else {
             return;
         };
-        self.server
-            .logins
-            .limits()
-            .set_pending(self.session.id, !self.trusted);
+        let limits = self.server.logins.limits();
+        limits.set_pending(self.session.id, !self.trusted);
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
         loop {
@@ -290,10 +288,8 @@ impl Connection {
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
             self.requests.set_limits(self.server.limits(&self.session));
-            self.server
-                .logins
-                .limits()
-                .set_pending(self.session.id, !self.trusted);
+            let limits = self.server.logins.limits();
+            limits.set_pending(self.session.id, !self.trusted);
         }
     }
 
@@ -353,11 +349,7 @@ impl Connection {
                 }
                 Err(error) => {
                     self.drain().await;
-                    encode(
-                        &Reply::Error(error.reply()),
-                        self.session.protocol,
-                        self.replies.buffer(),
-                    );
+                    self.encode(&Reply::Error(error.reply()));
                     return Err(End::AfterReply);
                 }
             }
@@ -600,6 +592,11 @@ impl Connection {
         keys.is_some_and(|keys| keys.iter().all(|key| !self.touched.contains(key)))
     }
 
+    /// Appends a reply that belongs to no running command.
+    fn encode(&mut self, reply: &Reply) {
+        encode(reply, self.session.protocol, self.replies.buffer());
+    }
+
     async fn drain(&mut self) {
         while let Some((finished, running)) = self.waiting.next().await {
             self.complete(finished, running, Instant::now());
@@ -623,24 +620,11 @@ impl Connection {
             return;
         }
         let (seen, own) = (&state.session, &self.session);
-        let changed = (
-            seen.db,
-            seen.protocol,
-            seen.authenticated,
-            seen.no_evict,
-            seen.no_touch,
-            seen.subscribed,
-            seen.multi,
-        ) != (
-            own.db,
-            own.protocol,
-            own.authenticated,
-            own.no_evict,
-            own.no_touch,
-            own.subscribed,
-            own.multi,
-        ) || (seen.monitors, seen.notices, seen.login.removals)
-            != (own.monitors, own.notices, own.login.removals)
+        let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
+            || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
+            || (seen.no_evict, seen.no_touch) != (own.no_evict, own.no_touch)
+            || (seen.monitors, seen.notices, seen.login.removals)
+                != (own.monitors, own.notices, own.login.removals)
             || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
                 != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
         let options = |it: &Session| it.tracking.as_ref().map(|it| Arc::as_ptr(&it.options));

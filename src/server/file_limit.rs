@@ -14,7 +14,7 @@ pub(crate) fn allow(clients: u32) -> u32 {
     let needed = u64::from(clients) + OWN;
     let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));
     let Some(before) = current.filter(|current| *current < allowed) else {
-        return room(current, clients);
+        return capacity(current, clients);
     };
     match setrlimit(
         Resource::Nofile,
@@ -27,19 +27,21 @@ pub(crate) fn allow(clients: u32) -> u32 {
             tracing::info!(
                 "Increased maximum number of open files to {allowed} (it was originally set to {before})"
             );
-            room(Some(allowed), clients)
+            capacity(Some(allowed), clients)
         }
         Err(error) => {
             tracing::warn!("The number of open files stays at {before}: {error}");
-            room(current, clients)
+            capacity(current, clients)
         }
     }
 }
 
 /// Returns how many of `clients` fit within a limit of `files` open files.
-fn room(files: Option<u64>, clients: u32) -> u32 {
-    let room = files.map_or(u64::MAX, |files| files - LEAST_OWN.min(files / 2));
-    clients.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1)
+fn capacity(files: Option<u64>, clients: u32) -> u32 {
+    let capacity = files.map_or(u64::MAX, |files| files - LEAST_OWN.min(files / 2));
+    clients
+        .min(u32::try_from(capacity).unwrap_or(u32::MAX))
+        .max(1)
 }
 
 #[cfg(test)]
@@ -49,18 +51,18 @@ mod tests {
     #[test]
     fn the_client_limit_reserves_descriptors_for_the_store_and_peers() {
         assert_eq!(
-            (room(None, 10_000), room(Some(14_096), 10_000)),
+            (capacity(None, 10_000), capacity(Some(14_096), 10_000)),
             (10_000, 10_000)
         );
         assert_eq!(
-            (room(Some(10_000), 10_000), room(Some(4096), 10_000)),
+            (capacity(Some(10_000), 10_000), capacity(Some(4096), 10_000)),
             (8464, 2560)
         );
         assert_eq!(
             (
-                room(Some(1024), 10_000),
-                room(Some(1024), 100),
-                room(Some(0), 100)
+                capacity(Some(1024), 10_000),
+                capacity(Some(1024), 100),
+                capacity(Some(0), 100)
             ),
             (512, 100, 1)
         );

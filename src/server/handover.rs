@@ -1,5 +1,5 @@
 //! Graceful shutdown. The node delivers its hints to their owners. Clients that asked for notices
-//! (`CLIENT MAINT_NOTIFICATIONS`) are told where to reconnect, and the node keeps serving until
+//! (`CLIENT MAINT_NOTIFICATIONS`) learn where to reconnect, and the node keeps serving until
 //! they have left or most of `shutdown-timeout` has passed, so a restart costs them nothing. Other
 //! cluster clients get a `MOVED` from any node with their next command, and a short time to follow
 //! it.
@@ -20,7 +20,6 @@ use super::clients::{Client, ClientState, Clients};
 use super::observe::system::now_ms;
 use crate::base::timeouts::server::{REDIRECT_GRACE, handover_timeout};
 use crate::cluster::Member;
-use crate::cluster::view::Standing;
 use crate::commands::Session;
 use crate::commands::core::session::{ClientMode, Notices};
 use crate::config::Settings;
@@ -79,10 +78,8 @@ impl Handover {
     /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
     /// Returns at once after `SHUTDOWN NOW`.
     pub(crate) async fn hand_over(&self) {
-        let (node, time_limit) = (
-            self.current.get(),
-            handover_timeout(self.settings.config().shutdown_timeout),
-        );
+        let node = self.current.get();
+        let time_limit = handover_timeout(self.settings.config().shutdown_timeout);
         if self.hurried.load(Ordering::Relaxed) || time_limit.is_zero() {
             return;
         }
@@ -181,20 +178,13 @@ impl Handover {
             .member
             .for_client(client.tls)
             .map(|own| own.port);
-        let others = view.nodes.values().filter_map(
-            |Standing {
-                 member,
-                 live,
-                 health,
-                 ..
-             }| {
-                let member = member.for_client(client.tls)?;
-                // redis-py changes only the host and keeps the port, so on a single machine it would reconnect to this node.
-                let finds = Some(member.port) == port || !is_redis_py(client);
-                address_for(client, &member)
-                    .filter(|_| member.id != view.me && *live && health.ready && finds)
-            },
-        );
+        let others = view.nodes.values().filter_map(|standing| {
+            let member = standing.member.for_client(client.tls)?;
+            // redis-py changes only the host and keeps the port, so on a single machine it would reconnect to this node.
+            let finds = Some(member.port) == port || !is_redis_py(client);
+            address_for(client, &member)
+                .filter(|_| member.id != view.me && standing.live && standing.health.ready && finds)
+        });
         let others: Vec<_> = others.collect();
         others
             .get((client.id % others.len().max(1) as u64) as usize)

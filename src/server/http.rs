@@ -144,10 +144,10 @@ mod tests {
     fn headers_over_the_size_limit_are_rejected() {
         let request =
             |fields: usize| format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(fields));
-        let room = MAX_HEAD - "GET / HTTP/1.1\r\nX: ".len();
-        assert!(matches!(parse(request(room).as_bytes()), Parsed::Whole(_)));
+        let space = MAX_HEAD - "GET / HTTP/1.1\r\nX: ".len();
+        assert!(matches!(parse(request(space).as_bytes()), Parsed::Whole(_)));
         assert_eq!(
-            parse(request(room + 1).as_bytes()),
+            parse(request(space + 1).as_bytes()),
             Parsed::Refused(Status::TooLarge)
         );
         assert_eq!(parse(&[b'A'; MAX_HEAD]), Parsed::Refused(Status::TooLarge));

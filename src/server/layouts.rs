@@ -328,10 +328,8 @@ fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
         partitions.insert(region.partition);
         *keys += node.replica().tally(region).keys;
     }
-    let (all, stored) = (
-        held.values().map(|(_, keys)| keys).sum::<u64>(),
-        node.replica().store().usage().disk_bytes,
-    );
+    let all = held.values().map(|(_, keys)| keys).sum::<u64>();
+    let stored = node.replica().store().usage().disk_bytes;
     let each = |partitions: &BTreeSet<Partition>, keys: u64| {
         (u128::from(stored) * u128::from(keys) / u128::from(all.max(1))) as u64
             / partitions.len().max(1) as u64

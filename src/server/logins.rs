@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(
             logins.note("10.0.0.1:1", b"app", false),
             MAX_DELAY,
-            "the time does not tell a right password"
+            "the delay does not reveal a correct password"
         );
         assert!(
             logins.note("10.0.0.2:1", b"app", false).is_zero()

@@ -19,7 +19,6 @@ use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
 use crate::node::{BackupError, Node, Unverified};
 use crate::replica::HintStats;
-use crate::replication::repair::throttle::Slice;
 use crate::replication::trace::shown;
 use crate::resp::Reply;
 
@@ -86,28 +85,16 @@ pub(super) fn nodes(node: &Node) -> Reply {
 /// The fields that a node knows only about itself. For peers they are nil, or derived from
 /// their reports.
 fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
-    let bool_if = |known: bool, yes: bool| if known { Reply::Bool(yes) } else { Reply::Nil };
+    let own = |reply: Reply| if myself { reply } else { Reply::Nil };
+    let own_bool = |yes: bool| own(Reply::Bool(yes));
 
     let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
     [
-        (
-            "amnesiac",
-            bool_if(myself, replica.identity().is_amnesiac()),
-        ),
-        (
-            "sick",
-            bool_if(myself, replica.intake().check_healthy().is_err()),
-        ),
-        ("alone", bool_if(myself, node.members.is_lonely())),
-        (
-            "layout-hash",
-            if myself {
-                Reply::bulk(hash)
-            } else {
-                Reply::Nil
-            },
-        ),
+        ("amnesiac", own_bool(replica.identity().is_amnesiac())),
+        ("sick", own_bool(replica.intake().check_healthy().is_err())),
+        ("alone", own_bool(node.members.is_lonely())),
+        ("layout-hash", own(Reply::bulk(hash))),
     ]
 }
 
@@ -154,10 +141,8 @@ fn hints(node: &Node) -> Reply {
 
 fn sync_status(node: &Node) -> Reply {
     let view = node.coordinator.view().load_full();
-    let (status, pairs) = (
-        node.sync_schedule.sync_status(),
-        node.sync_schedule.sync_pairs(),
-    );
+    let status = node.sync_schedule.sync_status();
+    let pairs = node.sync_schedule.sync_pairs();
     let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
     let running = status.running.map(|(peer, partitions)| {
         Reply::map([
@@ -235,19 +220,13 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
 /// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
     let throttle = node.coordinator.throttle();
-    let Slice {
-        bytes_per_s,
-        reason,
-        foreground,
-        calm,
-        limit,
-    } = throttle.slice();
+    let slice = throttle.slice();
     Reply::map([
-        ("bytes-per-second", int(bytes_per_s)),
-        ("reason", Reply::bulk_static(reason.name())),
-        ("foreground-p99-us", micros(foreground)),
-        ("calm-p99-us", micros(calm)),
-        ("limit-us", micros(limit)),
+        ("bytes-per-second", int(slice.bytes_per_s)),
+        ("reason", Reply::bulk_static(slice.reason.name())),
+        ("foreground-p99-us", micros(slice.foreground)),
+        ("calm-p99-us", micros(slice.calm)),
+        ("limit-us", micros(slice.limit)),
         ("waited-ms", int(throttle.throttled().as_millis() as u64)),
     ])
 }
@@ -406,23 +385,15 @@ pub(super) fn node_or_nil(view: &ClusterView, node: Option<NodeId>) -> Reply {
 
 /// Describes a (partition, peer) pair, with the time since its last anti-entropy run, or since startup if there was none.
 fn pair_or_nil(view: &ClusterView, pair: Option<Unverified>) -> Reply {
-    pair.map_or(
-        Reply::Nil,
-        |Unverified {
-             partition,
-             peer,
-             age,
-             once,
-         }| {
-            Reply::map([
-                ("partition", Reply::Int(partition.0.into())),
-                ("node", node_or_nil(view, Some(peer))),
-                ("live", Reply::Bool(view.is_live(peer))),
-                ("age-ms", millis(age)),
-                ("verified", Reply::Bool(once)),
-            ])
-        },
-    )
+    pair.map_or(Reply::Nil, |pair| {
+        Reply::map([
+            ("partition", Reply::Int(pair.partition.0.into())),
+            ("node", node_or_nil(view, Some(pair.peer))),
+            ("live", Reply::Bool(view.is_live(pair.peer))),
+            ("age-ms", millis(pair.age)),
+            ("verified", Reply::Bool(pair.once)),
+        ])
+    })
 }
 
 /// Summarizes the anti-entropy state with one peer.

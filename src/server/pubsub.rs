@@ -5,6 +5,9 @@
 //! exceeds the hard limit of `client-output-buffer-limit pubsub`, or the soft limit for too long. `MONITOR` output uses the same
 //! inbox and, unlike in Redis, the same limit.
 //!
+//! Deliveries are serialized, so all subscribers of this node receive the messages of concurrent publishers in the same order. A
+//! message without a subscriber does not take that lock.
+//!
 //! A SUBSCRIBE is confirmed after the messages received before it, an UNSUBSCRIBE after the last message of its
 //! channel.
 
@@ -36,6 +39,8 @@ const MESSAGE_BYTES: usize = 64;
 /// All subscribers of a node.
 pub struct PubSub {
     register: RwLock<Register>,
+    /// Held while a message is queued, so that all subscribers receive messages in the same order.
+    delivering: Mutex<()>,
     /// Whether this node has `MONITOR` clients. Every command checks it.
     monitored: AtomicBool,
     subscribers: SubscriberCounts,
@@ -83,6 +88,7 @@ impl PubSub {
     pub fn new(settings: Arc<Settings>) -> PubSub {
         PubSub {
             register: RwLock::default(),
+            delivering: Mutex::default(),
             monitored: AtomicBool::new(false),
             subscribers: SubscriberCounts::default(),
             settings,
@@ -291,9 +297,11 @@ impl Audience for PubSub {
         if register.clients.is_empty() {
             return 0;
         }
-        let limit = self.limit();
+        let receivers = register.receivers(news).filter(|it| !it.1.is_sentinel);
+        let (limit, mut delivering) = (self.limit(), None);
         let mut received = 0;
-        for (pattern, inbox) in register.receivers(news).filter(|it| !it.1.is_sentinel) {
+        for (pattern, inbox) in receivers {
+            delivering.get_or_insert_with(|| self.delivering.lock());
             inbox.put(message_of(news, pattern), &limit);
             received += 1;
         }
@@ -460,17 +468,12 @@ impl Inbox {
 }
 
 fn weight(message: &Reply) -> usize {
+    let bulk_len = |part: &Reply| match part {
+        Reply::Bulk(text) => text.len(),
+        _ => 0,
+    };
     let text = match message {
-        Reply::Push(said) => said
-            .iter()
-            .map(|part| {
-                if let Reply::Bulk(text) = part {
-                    text.len()
-                } else {
-                    0
-                }
-            })
-            .sum(),
+        Reply::Push(parts) => parts.iter().map(bulk_len).sum(),
         Reply::Simple(line) => line.len(),
         _ => 0,
     };
@@ -528,7 +531,7 @@ mod tests {
             let messages = inbox.take(usize::MAX);
             inbox.written();
             let last = |message: &Reply| match message {
-                Reply::Push(said) => match said.last() {
+                Reply::Push(parts) => match parts.last() {
                     Some(Reply::Bulk(text)) => String::from_utf8_lossy(text).into_owned(),
                     other => panic!("{other:?}"),
                 },

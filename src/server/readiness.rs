@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::Server;
+use super::observe::facts::flag;
 use crate::base::id::NodeId;
 use crate::cluster::view::Standing;
 use crate::cluster::{DiskRoom, Subject};
@@ -116,12 +117,8 @@ impl Server {
     /// Describes why any of the `chosen` members cannot take part in quorums.
     fn ailing(&self, node: &Node, chosen: fn(&Standing) -> bool) -> Option<String> {
         let refusals = self.link_failures.refusals.lock();
-        let describe = |Standing {
-                            member,
-                            live,
-                            health,
-                            ..
-                        }: &Standing| {
+        let describe = |standing: &Standing| {
+            let (member, live, health) = (&standing.member, standing.live, standing.health);
             let name = &member.name;
             match refusals.get(&member.id) {
                 Some(why) if !live => Some(format!("the link to {name} is refused ({why})")),
@@ -157,13 +154,10 @@ impl Server {
         ];
         if !self.is_starting() {
             facts.extend([
-                ("caught_up", u8::from(node.catch_up.is_done()).to_string()),
+                ("caught_up", flag(node.catch_up.is_done())),
                 ("keys_readable", available.readable.word().to_owned()),
                 ("keys_writable", available.writable.word().to_owned()),
-                (
-                    "stand_ins_needed",
-                    u8::from(available.needs_stand_ins).to_string(),
-                ),
+                ("stand_ins_needed", flag(available.needs_stand_ins)),
                 (
                     "failures_tolerated",
                     available.failures_tolerated.to_string(),

@@ -44,10 +44,8 @@ impl Server {
         args: Arguments,
         quorum: Quorum,
     ) -> Started {
-        let known = node
-            .coordinator
-            .script_catalog()
-            .known_script(&called.script);
+        let catalog = node.coordinator.script_catalog();
+        let known = catalog.known_script(&called.script);
         let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
         let (server, node) = (self.clone(), node.clone());
         let calling = move |found| Calling {
@@ -72,9 +70,7 @@ impl Server {
             }
         }
     }
-}
 
-impl Server {
     /// Whether a command is a script that may write.
     pub(super) async fn is_writing_script(
         &self,
@@ -85,20 +81,11 @@ impl Server {
         let Handler::Script(run) = spec.run else {
             return false;
         };
-        let Ok(
-            called @ ScriptCall {
-                read_only: false, ..
-            },
-        ) = run(&Call { spec, args })
-        else {
+        let Some(called) = run(&Call { spec, args }).ok().filter(|it| !it.read_only) else {
             return false;
         };
-        let found = node
-            .coordinator
-            .script_catalog()
-            .find_script(&called.script)
-            .await
-            .ok();
+        let catalog = node.coordinator.script_catalog();
+        let found = catalog.find_script(&called.script).await.ok();
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
@@ -110,11 +97,8 @@ impl Server {
         called: ScriptCall,
         args: &Arguments,
     ) -> Result<Arguments, Reply> {
-        let found = node
-            .coordinator
-            .script_catalog()
-            .find_script(&called.script)
-            .await?;
+        let catalog = node.coordinator.script_catalog();
+        let found = catalog.find_script(&called.script).await?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
         let calling = Calling {
             server,
@@ -209,9 +193,7 @@ impl Calling {
     }
 
     pub(super) fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
-        let ResolvedScript {
-            program, function, ..
-        } = &self.found;
+        let (program, function) = (&self.found.program, &self.found.function);
         let (keys, args) = (self.keys(), self.rest());
         lua::run(
             &lua::ScriptInput {
@@ -227,9 +209,7 @@ impl Calling {
 
     /// Registers the script as running, without locking any data.
     pub(super) fn begin(&self) -> running::RunGuard {
-        let ResolvedScript {
-            program, function, ..
-        } = &self.found;
+        let (program, function) = (&self.found.program, &self.found.function);
         let name = function.as_ref().unwrap_or(&program.sha).clone();
         let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();

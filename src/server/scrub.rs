@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use super::observe::facts::flag;
 use crate::base::timeouts::server::SCRUB_FLUSH_TIMEOUT;
@@ -58,6 +59,8 @@ pub(crate) struct Scrubs {
     current: CurrentNode,
     settings: Arc<Settings>,
     state: Mutex<State>,
+    /// Notified when an operator requests a scrub.
+    requested: Notify,
 }
 
 impl Scrubs {
@@ -66,6 +69,7 @@ impl Scrubs {
             current: current.clone(),
             settings: settings.clone(),
             state: Mutex::default(),
+            requested: Notify::new(),
         }
     }
 
@@ -79,7 +83,7 @@ impl Scrubs {
         let mut since_ms = interval_start(&self.current.get());
         let mut not_before = Instant::now();
         loop {
-            sleep(CHECK_INTERVAL).await;
+            let _ = timeout(CHECK_INTERVAL, self.requested.notified()).await;
             let node = self.current.get();
             let age =
                 Duration::from_millis(node.coordinator.env().now_ms().saturating_sub(since_ms));
@@ -200,6 +204,7 @@ impl Scrubs {
         let mut state = self.state.lock();
         if now {
             state.is_wanted = true;
+            self.requested.notify_one();
             return Reply::ok();
         }
         let node = self.current.get();
@@ -269,14 +274,9 @@ async fn flush_wal(node: &Node) {
 }
 
 fn interval_start(node: &Node) -> u64 {
-    let stored = node
-        .replica()
-        .store()
-        .get(Space::Node, SINCE_KEY)
-        .ok()
-        .flatten();
-    let stored = stored.and_then(|raw| raw.first_chunk().copied().map(u64::from_be_bytes));
-    let past = stored.filter(|ms| *ms <= node.coordinator.env().now_ms());
+    let past = node
+        .stored_number(SINCE_KEY)
+        .filter(|ms| *ms <= node.coordinator.env().now_ms());
     past.unwrap_or_else(|| restart_interval(node))
 }
 

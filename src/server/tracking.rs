@@ -106,10 +106,8 @@ impl Server {
             self.tracking
                 .enable(id, options.clone(), self.delivery(client, options.clone()));
         }
-        let (table, tracking) = (
-            self.tracking.clone(),
-            self.node().coordinator.tracking().clone(),
-        );
+        let table = self.tracking.clone();
+        let tracking = self.node().coordinator.tracking().clone();
         Started::Later(Box::pin(async move {
             tracking.connect().await;
             if is_new {

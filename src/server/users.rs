@@ -254,16 +254,9 @@ impl Accounts {
         if records.is_empty() {
             return stored.map(drop);
         }
-        let request = Request::Client(ClientRequest::Users {
-            records,
-            digest: None,
-        });
-        join_all(
-            live_peers(&self.current)
-                .into_iter()
-                .map(|peer| self.ask_about_users(peer, &request)),
-        )
-        .await;
+        let request = users_request(records, None);
+        let peers = live_peers(&self.current).into_iter();
+        join_all(peers.map(|peer| self.ask_about_users(peer, &request))).await;
         stored?;
         sync_store(&self.current.get()).await.unwrap_or(Ok(()))
     }
@@ -281,23 +274,11 @@ impl Accounts {
     }
 
     async fn compare_users(self: Arc<Self>, peer: NodeId) {
-        let request = Request::Client(ClientRequest::Users {
-            records: Vec::new(),
-            digest: Some(self.users.digest()),
-        });
-        if self
-            .ask_about_users(peer, &request)
-            .await
-            .is_some_and(|theirs| theirs != self.users.digest())
-        {
-            self.ask_about_users(
-                peer,
-                &Request::Client(ClientRequest::Users {
-                    records: self.users.records(),
-                    digest: None,
-                }),
-            )
-            .await;
+        let request = users_request(Vec::new(), Some(self.users.digest()));
+        let theirs = self.ask_about_users(peer, &request).await;
+        if theirs.is_some_and(|theirs| theirs != self.users.digest()) {
+            let request = users_request(self.users.records(), None);
+            self.ask_about_users(peer, &request).await;
         }
     }
 
@@ -318,12 +299,8 @@ impl Accounts {
         self: &Arc<Self>,
         store: &dyn Store,
     ) -> Result<(), StoreError> {
-        join_all(
-            live_peers(&self.current)
-                .into_iter()
-                .map(|peer| self.clone().compare_users(peer)),
-        )
-        .await;
+        let peers = live_peers(&self.current).into_iter();
+        join_all(peers.map(|peer| self.clone().compare_users(peer))).await;
         let declared = self.settings.users();
         let before = store
             .get(Space::Node, DECLARED)?
@@ -502,4 +479,8 @@ fn read_digests(raw: Bytes) -> Decoded<BTreeMap<Bytes, u128>> {
         digests.insert(reader.bytes()?, reader.u128()?);
     }
     Ok(digests)
+}
+
+fn users_request(records: Vec<UserRecord>, digest: Option<u128>) -> Request {
+    Request::Client(ClientRequest::Users { records, digest })
 }

@@ -18,7 +18,6 @@ use crate::base::timeouts;
 use crate::commands::acl::UserRecord;
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
-use crate::replication::repair::throttle::Work;
 use crate::ring::partition::Partitions;
 
 /// The interval between checks whether the owners have the restored data.
@@ -44,7 +43,11 @@ impl Backups {
             let Some(frame) = frame else { break };
             match frame {
                 Frame::Origin { partitions, .. } => {
-                    self.check_origin(partitions)?;
+                    let ours = self.core.replica().partitions().count();
+                    if partitions.count() > ours {
+                        let theirs = partitions.count();
+                        return Err(BackupError::MorePartitions { theirs, ours });
+                    }
                     theirs = Some(partitions);
                 }
                 Frame::Region(region, known) => {
@@ -68,17 +71,6 @@ impl Backups {
         }
         self.close_restored(open).await?;
         Ok(regions)
-    }
-
-    fn check_origin(&self, partitions: Partitions) -> Result<(), BackupError> {
-        let mine = self.core.replica().partitions();
-        if partitions.count() > mine.count() {
-            return Err(BackupError::MorePartitions {
-                theirs: partitions.count(),
-                ours: mine.count(),
-            });
-        }
-        Ok(())
     }
 
     /// Opens the local regions for one region of the backup: several if this cluster has more
@@ -119,11 +111,7 @@ impl Backups {
         rows: LeafRows,
     ) -> Result<(), BackupError> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
-        self.core
-            .coordinator
-            .throttle()
-            .take_rows(Work::Repair, rows.len(), bytes)
-            .await;
+        self.core.pace_repair(rows.len(), bytes).await;
         let partitions = self.core.replica().partitions();
         let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
         let count = rows.len() as u64;
@@ -202,12 +190,7 @@ impl Backups {
         let mut progressed = Instant::now();
         while progressed.elapsed() < timeouts::node::RESTORE_HANDOFF {
             let view = self.core.coordinator.view().load_full();
-            let held = self
-                .core
-                .replica()
-                .reclaimer()
-                .regions_outside(|region| view.holds(region))
-                .len();
+            let held = self.core.regions_outside(|region| view.holds(region)).len();
             if held == 0 {
                 return;
             }
@@ -226,23 +209,16 @@ impl Backups {
             let pulls = regions
                 .clone()
                 .into_iter()
-                .map(|region| async move { (region, self.handoff.offer(region).await) });
-            let pulled: Vec<_> = stream::iter(pulls)
+                .map(|region| async move { (!self.handoff.offer(region).await).then_some(region) });
+            let left: Vec<_> = stream::iter(pulls)
                 .buffer_unordered(SIDE_BY_SIDE)
                 .collect()
                 .await;
-            let done = pulled
-                .into_iter()
-                .filter(|(_, all)| *all)
-                .map(|(region, _)| region)
-                .collect();
-            regions = &regions - &done;
+            regions = left.into_iter().flatten().collect();
             let view = self.core.coordinator.view().load_full();
             if regions.is_empty()
                 && self
                     .core
-                    .replica()
-                    .reclaimer()
                     .regions_outside(|region| view.owns_region(region))
                     .is_empty()
             {

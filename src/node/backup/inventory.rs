@@ -127,7 +127,7 @@ impl Backups {
 
     /// A member's name, or the id of any other node.
     pub(super) fn name_of(&self, node: NodeId) -> String {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         let standing = view.nodes.get(&node);
         standing.map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
     }
@@ -143,13 +143,7 @@ impl Backups {
     }
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
-        if !self
-            .core
-            .coordinator
-            .view()
-            .load()
-            .can(peer, BACKUP_CATALOG)
-        {
+        if !self.core.view().can(peer, BACKUP_CATALOG) {
             return self.catalog_of_old_peer(peer, name).await;
         }
         match self
@@ -179,7 +173,7 @@ impl Backups {
     }
 
     async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
-        if !self.core.coordinator.view().load().is_live(peer) {
+        if !self.core.view().is_live(peer) {
             return None;
         }
         let reader = PartReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);

@@ -28,19 +28,14 @@ impl Backups {
             return;
         }
         let this = self.clone();
-        self.core.env.spawn(Box::pin(async move {
-            let listing = match this.inventories(&config).await {
-                Ok(entries) => Listing {
-                    entries,
-                    ..Listing::default()
-                },
-                Err(error) => Listing {
-                    error: Some(error.to_string()),
-                    ..Listing::default()
-                },
-            };
+        self.core.spawn(async move {
+            let mut listing = Listing::default();
+            match this.inventories(&config).await {
+                Ok(entries) => listing.entries = entries,
+                Err(error) => listing.error = Some(error.to_string()),
+            }
             *this.listing.lock() = listing;
-        }));
+        });
     }
 
     async fn inventories(

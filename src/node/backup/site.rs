@@ -7,8 +7,6 @@ use super::BackupError;
 use super::Backups;
 use super::frame::Frame;
 use crate::config::{BackupConfig, SharedLocation};
-use crate::env::blocking;
-use crate::replication::repair::throttle::Work;
 use crate::storage::backup::{
     BackupDirectory, BackupReader, Bucket, FileSummary, Location, damage,
 };
@@ -40,21 +38,9 @@ impl Backups {
         config: &BackupConfig,
         reserve: u64,
     ) -> Result<Site, BackupError> {
-        Ok(Site {
-            location: self.location(config, reserve).await?,
-            shared: config.location.is_some(),
-            name: name.to_owned(),
-        })
-    }
-
-    async fn location(
-        &self,
-        config: &BackupConfig,
-        reserve: u64,
-    ) -> Result<Arc<dyn Location>, BackupError> {
         let shared = config.location.clone();
         let own = self.core.options.backups.clone();
-        self.off(move || -> io::Result<Arc<dyn Location>> {
+        let location = self.off(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
                 Some(SharedLocation::Bucket(bucket)) => {
                     return Ok(Arc::new(Bucket::new(*bucket)?));
@@ -65,8 +51,12 @@ impl Backups {
             Ok(Arc::new(
                 BackupDirectory::new(root).sparing(own.parent().unwrap_or(&own), reserve),
             ))
+        });
+        Ok(Site {
+            location: location.await?,
+            shared: config.location.is_some(),
+            name: name.to_owned(),
         })
-        .await
     }
 
     /// Runs blocking work on a backup's location and name.
@@ -82,9 +72,7 @@ impl Backups {
                 source,
             })
         };
-        blocking(&*self.core.env, work)
-            .await
-            .ok_or(BackupError::Stopping)?
+        self.off(work).await
     }
 
     pub(super) async fn open_file(
@@ -140,9 +128,7 @@ impl Backups {
                 return Ok(reader.summary());
             }
             self.core
-                .coordinator
-                .throttle()
-                .take_rows(Work::Repair, 0, (reader.place().at - before) as usize)
+                .pace_repair(0, (reader.place().at - before) as usize)
                 .await;
         }
     }

@@ -12,7 +12,6 @@ use crate::base::id::Db;
 use crate::cluster::BACKUP_FORMAT_2;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
-use crate::replication::repair::throttle::Work;
 use crate::storage::backup::catalog::{self, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
 
@@ -155,7 +154,7 @@ impl Backups {
 
     /// The latest format that every member can restore.
     fn format(&self) -> BackupFormat {
-        let view = self.core.coordinator.view().load();
+        let view = self.core.view();
         if view.nodes.keys().all(|id| view.can(*id, BACKUP_FORMAT_2)) {
             return BackupFormat::Compressed;
         }
@@ -228,11 +227,7 @@ impl Backups {
                 (writer, frames, written) = step.await?;
                 let Some((count, bytes)) = written else { break };
                 self.backup.lock().rows += count as u64;
-                self.core
-                    .coordinator
-                    .throttle()
-                    .take_rows(Work::Repair, count, bytes)
-                    .await;
+                self.core.pace_repair(count, bytes).await;
             }
             self.backup.lock().regions += 1;
         }

@@ -31,7 +31,7 @@ impl DiskFigures {
 
     /// Returns how many bytes clients may write before the next measurement. Each byte needs space in the log, in a table, and in
     /// the reserve for both.
-    pub(super) fn room(&self) -> Option<u64> {
+    pub(super) fn capacity(&self) -> Option<u64> {
         (self.usable() > 0).then(|| self.spare().saturating_sub(self.usable() / 32) / 4)
     }
 
@@ -140,6 +140,8 @@ mod tests {
             reserve: 2000,
             ..disk(900)
         };
-        assert!(DiskBound::next(None, &hopeless, 900, 0).is_none() && hopeless.room().is_none());
+        assert!(
+            DiskBound::next(None, &hopeless, 900, 0).is_none() && hopeless.capacity().is_none()
+        );
     }
 }

@@ -88,7 +88,7 @@ impl Evictor {
         let is_on = state.rules.is_on() && state.disk.is_some();
         self.core.coordinator.credit().reset(is_on);
         if is_on && !std::mem::replace(&mut state.is_running, true) {
-            self.core.env.spawn(Box::pin(turns::run(self.clone())));
+            self.core.spawn(turns::run(self.clone()));
         }
     }
 
@@ -107,7 +107,7 @@ impl Evictor {
 
     /// Returns the sizes of the owned regions of client databases. Data held as a stand-in is excluded, since handoff removes it.
     fn measure(&self) -> Vec<(Region, RegionSize)> {
-        let (replica, view) = (self.core.replica(), self.core.coordinator.view().load());
+        let (replica, view) = (self.core.replica(), self.core.view());
         let owned = replica
             .regions()
             .filter(|it| it.db != Db::OWN && view.owns_region(*it));
@@ -128,7 +128,7 @@ impl Evictor {
     }
 
     fn report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
-        let (view, state) = (self.core.coordinator.view().load(), self.state.lock());
+        let (view, state) = (self.core.view(), self.state.lock());
         let theirs = sizes
             .iter()
             .filter(|(region, _)| view.coordinator(region.partition) == Some(to));
@@ -143,7 +143,7 @@ impl Evictor {
                 .rules
                 .policy
                 .and(state.disk)
-                .and_then(|disk| disk.room()),
+                .and_then(|disk| disk.capacity()),
             is_exhausted: state.is_exhausted || state.rules.policy.is_none(),
         }
     }

@@ -213,11 +213,11 @@ impl Turns {
             && fills
                 .iter()
                 .any(|it| it.report.max_data.is_some_and(|most| it.report.data > most));
-        let rooms = fills
+        let capacities = fills
             .iter()
-            .filter_map(|fill| fill.room(self.before.get(&fill.node).copied()));
-        let room = rooms.min().filter(|_| !is_stuck);
-        let credit = room.map_or(u64::MAX, |room| room.div_ceil(fills.len() as u64));
+            .filter_map(|fill| fill.capacity(self.before.get(&fill.node).copied()));
+        let capacity = capacities.min().filter(|_| !is_stuck);
+        let credit = capacity.map_or(u64::MAX, |capacity| capacity.div_ceil(fills.len() as u64));
         self.before = fills
             .iter()
             .map(|fill| (fill.node, fill.report.data))
@@ -251,13 +251,13 @@ impl NodeFill {
 
     /// Returns how many bytes may be written. While the data is far above a lowered limit, that is half of the bytes evicted
     /// since `before`.
-    fn room(&self, before: Option<u64>) -> Option<u64> {
+    fn capacity(&self, before: Option<u64>) -> Option<u64> {
         let data = self.report.data;
         let freed = before.unwrap_or(0).saturating_sub(data);
         let below = |bound: u64| match bound.saturating_add(bound / SLACK + 1).saturating_sub(data)
         {
             0 => freed / 2,
-            room => room,
+            capacity => capacity,
         };
         self.report
             .bound()

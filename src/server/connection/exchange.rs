@@ -31,7 +31,7 @@ use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
 use crate::replication::large::long_replies::{count, read_on};
-use crate::resp::{Long, Protocol, Reply, encode};
+use crate::resp::{Long, Protocol, Reply};
 use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;
 use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
@@ -96,21 +96,13 @@ impl Connection {
     async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
         let limit = self.server.settings.config().client_query_buffer_limit;
         if self.requests.pending_bytes() as u64 > limit {
-            let Session { id, addr, .. } = &self.session;
-            tracing::info!(
-                "Client id={id} addr={addr} closed: its requests exceed client-query-buffer-limit."
-            );
-            return Err(End::Gone);
+            return Err(self.close_because("its requests exceed client-query-buffer-limit"));
         }
         if !self.trusted
             && self.requests.undecoded().len() + self.exchange.unsent.len()
                 > MAX_BUFFERED_UNAUTHENTICATED
         {
-            let Session { id, addr, .. } = &self.session;
-            tracing::info!(
-                "Client id={id} addr={addr} closed: it has not logged in, and does not read its replies."
-            );
-            return Err(End::Gone);
+            return Err(self.close_because("it has not logged in, and does not read its replies"));
         }
         self.count_buffers()?;
         let is_frugal = self.server.clients.must_be_frugal();
@@ -219,20 +211,21 @@ impl Connection {
         self.check_limit()
     }
 
-    fn close_for_memory(&self) -> End {
+    /// Logs why the connection is closed.
+    fn close_because(&self, why: &str) -> End {
         let Session { id, addr, .. } = &self.session;
-        tracing::info!(
-            "Client id={id} addr={addr} closed: clients buffer more than maxmemory allows."
-        );
+        tracing::info!("Client id={id} addr={addr} closed: {why}.");
         End::Gone
+    }
+
+    fn close_for_memory(&self) -> End {
+        self.close_because("clients buffer more than maxmemory allows")
     }
 
     /// Counts this connection's buffers against the budget of all clients, and closes it if they grow beyond that.
     fn count_buffers(&mut self) -> Result<(), End> {
-        let (all, bytes) = (
-            self.server.clients.buffers(),
-            self.requests.undecoded().len() + self.exchange.unsent.len(),
-        );
+        let all = self.server.clients.buffers();
+        let bytes = self.requests.undecoded().len() + self.exchange.unsent.len();
         let before = self
             .exchange
             .counted
@@ -292,11 +285,7 @@ impl Connection {
             // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
             // after that, so the connection closes.
             self.replies.truncate(at);
-            encode(
-                &Finished::unknown(error).reply,
-                self.session.protocol,
-                self.replies.buffer(),
-            );
+            self.encode(&Finished::unknown(error).reply);
             ended = Err(End::AfterReply);
         }
         // Invalidations must follow the replies: in the same write, or with `REDIRECT` after the replies are written.

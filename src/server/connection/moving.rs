@@ -2,7 +2,6 @@
 
 use super::{Connection, End};
 use crate::commands::core::session::{ClientMode, Notices};
-use crate::resp::encode;
 use crate::tls::Stream;
 
 impl Connection {
@@ -27,7 +26,7 @@ impl Connection {
                 ClientMode::Cluster => self.server.slots.notice_for(&mut self.session),
             };
             if let Some(notice) = notice {
-                encode(&notice, self.session.protocol, self.replies.buffer());
+                self.encode(&notice);
                 self.write(stream).await?;
             }
         }

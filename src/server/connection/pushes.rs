@@ -4,7 +4,7 @@
 use super::{Connection, End, FLUSH_BYTES};
 use crate::commands::core::handling::Mark;
 use crate::commands::{Call, Spec};
-use crate::resp::{Arguments, encode};
+use crate::resp::Arguments;
 use crate::server::pubsub::Inbox;
 use crate::tls::Stream;
 
@@ -57,9 +57,7 @@ impl Connection {
             if messages.is_empty() {
                 return Ok(());
             }
-            messages
-                .iter()
-                .for_each(|message| encode(message, self.session.protocol, self.replies.buffer()));
+            messages.iter().for_each(|message| self.encode(message));
             self.write(stream).await?;
             // Messages count against the Pub/Sub output limit until they are written.
             self.send_all(stream).await?;

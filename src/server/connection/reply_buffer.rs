@@ -80,11 +80,8 @@ impl ReplyBuffer {
         match reply {
             Reply::Long(long) => self.long.push((self.output.len(), protocol, long)),
             Reply::Bulk(bytes) if bytes.len() >= LARGE_BYTES => {
-                self.push_one(
-                    Reply::Long(Long::of_bytes(bytes, super::FLUSH_BYTES)),
-                    protocol,
-                    current,
-                );
+                let long = Long::of_bytes(bytes, super::FLUSH_BYTES);
+                self.push_one(Reply::Long(long), protocol, current);
             }
             Reply::Array(items) if has_large(current, &items) => {
                 ReplyShape::Array.put_head(items.len() as u64, protocol, &mut self.output);

@@ -20,7 +20,7 @@ use crate::commands::core::session::Notices;
 use crate::commands::core::spec::{Group, Handler};
 use crate::metrics;
 use crate::node::Node;
-use crate::resp::{Reply, encode};
+use crate::resp::Reply;
 use crate::ring::Slot;
 
 /// The delay before a `MOVED` for the same slot map is repeated. It doubles each time.
@@ -94,7 +94,7 @@ impl Connection {
             .filter(|spec| spec.allows(args.len()) && self.session.authenticated)?;
         let slot = Slot::of(args.get(*spec.keys.positions(args).first()?)?);
         if let Some(notice) = self.server.slots.notice_for(&mut self.session) {
-            encode(&notice, self.session.protocol, self.replies.buffer());
+            self.encode(&notice);
             return None;
         }
         if !self.slot_refresh.is_due(view.slots.hash, now) {

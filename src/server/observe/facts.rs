@@ -409,13 +409,13 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
 
 fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static str, String)> {
     let replica = server.node().replica().clone();
-    let (totals, room) = (replica.committer().totals(), server.disk.lock().clone());
+    let (totals, capacity) = (replica.committer().totals(), server.disk.lock().clone());
     let numbers = [
         ("open_files", process.open_fds),
         ("open_files_limit", process.max_fds),
-        ("disk_free_bytes", room.free),
-        ("disk_size_bytes", room.size),
-        ("disk_free_limit_bytes", room.least),
+        ("disk_free_bytes", capacity.free),
+        ("disk_size_bytes", capacity.size),
+        ("disk_free_limit_bytes", capacity.least),
         ("storage_disk_bytes", usage.disk_bytes),
         ("storage_journal_bytes", usage.wal_bytes),
         ("storage_memtable_bytes", usage.memtable_bytes),

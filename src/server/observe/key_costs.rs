@@ -18,6 +18,7 @@ use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
 use crate::commands::{Answer, Call};
 use crate::resp::Reply;
 use crate::ring::Slot;
+use crate::server::operate::int;
 
 /// The memory limit of one ranking of keys.
 const RANKING_BYTES: usize = 1 << 20;
@@ -334,8 +335,4 @@ fn ranges(slots: &BTreeSet<u16>) -> Reply {
                 single => Reply::array(single.iter().copied().map(int)),
             }),
     )
-}
-
-fn int(number: u64) -> Reply {
-    Reply::Int(number.try_into().unwrap_or(i64::MAX))
 }

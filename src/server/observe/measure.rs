@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::facts::Census;
 use super::sampler::Sampler;
 use super::slow::SlowLog;
-use super::stats::{Stats, Sum};
+use super::stats::{Stats, Sum, ThreadCounts};
 use super::system::{self, Process, now_ms};
 use crate::base::id::Db;
 use crate::commands::Spec;
@@ -60,27 +60,21 @@ impl Server {
     }
 
     fn connections(&self, page: &mut MetricsPage) {
-        let stats = &self.stats;
+        let total = |counter: fn(&ThreadCounts) -> &Sum| self.stats.total(counter);
         page.set(&m::CONNECTIONS, self.clients.len());
         page.set(
             &m::CONNECTIONS_LIMIT,
             self.clients.limit(&self.settings.config()),
         );
-        page.set(
-            &m::CONNECTIONS_ACCEPTED,
-            stats.total(|all| &all.connections),
-        );
+        page.set(&m::CONNECTIONS_ACCEPTED, total(|all| &all.connections));
         page.set(
             &m::CONNECTIONS_REJECTED,
-            stats.total(|all| &all.rejected_connections),
+            total(|all| &all.rejected_connections),
         );
         page.set(&m::CERTIFICATE_EXPIRY, self.tls.expires().unwrap_or(0));
         page.set(&m::PLAIN_LINKS, self.tls.plain_links());
-        page.set(&m::CLIENT_INPUT_BYTES, stats.total(|all| &all.input_bytes));
-        page.set(
-            &m::CLIENT_OUTPUT_BYTES,
-            stats.total(|all| &all.output_bytes),
-        );
+        page.set(&m::CLIENT_INPUT_BYTES, total(|all| &all.input_bytes));
+        page.set(&m::CLIENT_OUTPUT_BYTES, total(|all| &all.output_bytes));
     }
 
     /// The age of the last good backup in seconds, and the age that the schedule allows: 0 without one.
@@ -103,10 +97,8 @@ impl Server {
 
     /// Returns the conditions of the backup alerts as `INFO` fields.
     pub(super) fn backup_facts(&self) -> [(&'static str, String); 2] {
-        let (last, (age, limit)) = (
-            self.node().backups.last_backup(),
-            self.backup_age_and_limit(),
-        );
+        let last = self.node().backups.last_backup();
+        let (age, limit) = self.backup_age_and_limit();
         [
             ("backup_failed", last.failed || last.incomplete),
             ("backup_overdue", limit > 0 && age > limit),
@@ -115,10 +107,8 @@ impl Server {
     }
 
     fn backup_age(&self, page: &mut MetricsPage) {
-        let (last, (age, limit)) = (
-            self.node().backups.last_backup(),
-            self.backup_age_and_limit(),
-        );
+        let last = self.node().backups.last_backup();
+        let (age, limit) = self.backup_age_and_limit();
         page.set(&m::BACKUP_AGE, age);
         page.set(&m::BACKUP_AGE_LIMIT, limit);
         page.set(&m::BACKUP_TIME, last.good_ms.unwrap_or(0) / 1000);
@@ -240,11 +230,7 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
     page.set(&m::LAYOUT_VERSION, ring.layout().version());
     let (left, eta) = to_take_over(node);
     page.set(&m::TRANSFERS_LEFT, left);
-    page.gauge(
-        &m::TRANSFERS_ETA,
-        &[],
-        eta.unwrap_or_default().as_secs_f64(),
-    );
+    page.gauge(&m::TRANSFERS_ETA, &[], seconds(eta));
     let members = node.membership();
     page.set(&m::LAYOUT_LATEST, members.latest().version());
     page.set(&m::LAYOUT_LEFT, members.left().len());
@@ -253,7 +239,7 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
 fn background(node: &Node, page: &mut MetricsPage) {
     let throttle = node.coordinator.throttle();
     let slice = throttle.slice();
-    let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
+
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
     for reason in ThrottleReason::ALL {
         page.whole(
@@ -328,16 +314,8 @@ fn peers(node: &Node, page: &mut MetricsPage) {
         let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
         page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
         let pace = node.coordinator.peer_latencies().of(id);
-        page.gauge(
-            &m::PEER_ROUND_TRIP_MEAN,
-            &[name],
-            pace.mean().unwrap_or_default().as_secs_f64(),
-        );
-        page.gauge(
-            &m::PEER_ROUND_TRIP_P99,
-            &[name],
-            pace.p99().unwrap_or_default().as_secs_f64(),
-        );
+        page.gauge(&m::PEER_ROUND_TRIP_MEAN, &[name], seconds(pace.mean()));
+        page.gauge(&m::PEER_ROUND_TRIP_P99, &[name], seconds(pace.p99()));
     }
 }
 
@@ -408,6 +386,10 @@ fn class_of(spec: &Spec) -> &'static str {
         (_, true) => "read",
         _ => "other",
     }
+}
+
+fn seconds(time: Option<Duration>) -> f64 {
+    time.unwrap_or_default().as_secs_f64()
 }
 
 #[cfg(test)]

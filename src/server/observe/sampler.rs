@@ -60,12 +60,7 @@ impl Samples {
             startup: allocated,
             synced_s: system::wall().as_secs(),
             keyspace: BTreeMap::new(),
-            last: Sums {
-                at: Instant::now(),
-                commands: 0,
-                input: 0,
-                output: 0,
-            },
+            last: Sums::zero(),
             turn: 0,
         }
     }
@@ -79,12 +74,7 @@ impl Samples {
     /// Resets the memory peak and the baseline for rates, for `CONFIG RESETSTAT`.
     pub(crate) fn restart_peaks(&mut self) {
         self.peak = system::allocated();
-        self.last = Sums {
-            at: Instant::now(),
-            commands: 0,
-            input: 0,
-            output: 0,
-        };
+        self.last = Sums::zero();
     }
 
     fn note_sums(&mut self, now: Sums) {
@@ -102,9 +92,14 @@ impl Samples {
     }
 }
 
-impl Default for Samples {
-    fn default() -> Self {
-        Samples::new()
+impl Sums {
+    fn zero() -> Sums {
+        Sums {
+            at: Instant::now(),
+            commands: 0,
+            input: 0,
+            output: 0,
+        }
     }
 }
 
@@ -118,7 +113,7 @@ impl Sampler {
     pub(in crate::server) fn new(current: &CurrentNode) -> Self {
         Self {
             current: current.clone(),
-            samples: Mutex::default(),
+            samples: Mutex::new(Samples::new()),
         }
     }
 

@@ -131,10 +131,6 @@ impl SlowLog {
         self.kept.lock().entries.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     /// Removes all entries. Entry ids keep increasing.
     pub(crate) fn reset(&self) {
         self.kept.lock().entries.clear();
@@ -269,7 +265,7 @@ mod tests {
             .collect();
         assert_eq!(kept, [(2, 102), (1, 101)]);
         log.reset();
-        assert!(log.is_empty());
+        assert_eq!(log.len(), 0);
         run(&log, "get k", 500);
         assert_eq!(log.latest(9)[0].id, 3);
     }

@@ -106,8 +106,8 @@ impl Spans {
                 .member()
                 .map(|member| member.name)
                 .unwrap_or_default();
-            let letter = letter(&followed, &name);
-            let sent = timeout(TRACE_EXPORT_TIMEOUT, post(&collector, &letter.to_string())).await;
+            let body = export_body(&followed, &name);
+            let sent = timeout(TRACE_EXPORT_TIMEOUT, post(&collector, &body.to_string())).await;
             let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             if let Err(error) = &sent
                 && well
@@ -144,7 +144,7 @@ async fn post(collector: &str, body: &str) -> io::Result<()> {
 }
 
 /// The body of an export: spans, grouped by node.
-fn letter(all: &[Followed], here: &str) -> Value {
+fn export_body(all: &[Followed], here: &str) -> Value {
     let mut by_node: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for (at, followed) in all.iter().enumerate() {
         for (node, span) in spans_of(followed, here, at) {
@@ -152,12 +152,12 @@ fn letter(all: &[Followed], here: &str) -> Value {
         }
     }
     let nodes = by_node.into_iter().map(|(node, spans)| {
-        let said = [
-            said("service.name", "redynamo"),
-            said("service.instance.id", &node),
+        let attributes = [
+            attribute("service.name", "redynamo"),
+            attribute("service.instance.id", &node),
         ];
         json!({
-            "resource": {"attributes": said},
+            "resource": {"attributes": attributes},
             "scopeSpans": [{"scope": {"name": "redynamo", "version": OWN_VERSION}, "spans": spans}],
         })
     });
@@ -203,7 +203,7 @@ fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> 
     steps.into_iter().map(span).collect()
 }
 
-fn said(key: &str, value: &str) -> Value {
+fn attribute(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 
@@ -252,12 +252,12 @@ mod tests {
 
     #[test]
     fn each_other_participating_node_gets_a_child_span() {
-        let letter = letter(&[followed()], "a");
-        let span = |node: usize| &letter["resourceSpans"][node]["scopeSpans"][0]["spans"][0];
+        let body = export_body(&[followed()], "a");
+        let span = |node: usize| &body["resourceSpans"][node]["scopeSpans"][0]["spans"][0];
         let (here, there) = (span(0), span(1));
         assert_eq!(
-            letter["resourceSpans"][1]["resource"]["attributes"][1],
-            said("service.instance.id", "b")
+            body["resourceSpans"][1]["resource"]["attributes"][1],
+            attribute("service.instance.id", "b")
         );
         assert_eq!(
             (&here["name"], &here["parentSpanId"]),

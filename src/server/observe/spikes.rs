@@ -54,10 +54,8 @@ impl Spikes {
 
     /// Records an event's duration if it reaches the threshold.
     pub(crate) fn note(&self, event: &'static str, took: Duration) {
-        let (ms, threshold) = (
-            took.as_millis() as u64,
-            self.threshold.load(Ordering::Relaxed),
-        );
+        let ms = took.as_millis() as u64;
+        let threshold = self.threshold.load(Ordering::Relaxed);
         if threshold > 0 && ms >= threshold {
             self.keep(event, system::wall().as_secs(), ms);
         }

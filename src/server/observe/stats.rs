@@ -67,9 +67,9 @@ pub struct Stats {
 }
 
 /// The counters of one thread.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ThreadCounts {
-    commands: Box<[CommandStats]>,
+    commands: PerCommand,
     /// Connections accepted.
     pub connections: Sum,
     /// Connections refused.
@@ -90,20 +90,13 @@ pub struct ThreadCounts {
     pub(crate) unknown_commands: Sum,
 }
 
-impl Default for ThreadCounts {
+/// The statistics of all commands, in the order of the command table.
+#[derive(Debug)]
+struct PerCommand(Box<[CommandStats]>);
+
+impl Default for PerCommand {
     fn default() -> Self {
-        ThreadCounts {
-            commands: everything().map(|_| CommandStats::default()).collect(),
-            connections: Sum::default(),
-            rejected_connections: Sum::default(),
-            input_bytes: Sum::default(),
-            output_bytes: Sum::default(),
-            reads: Sum::default(),
-            writes: Sum::default(),
-            hits: Sum::default(),
-            misses: Sum::default(),
-            unknown_commands: Sum::default(),
-        }
+        PerCommand(everything().map(|_| CommandStats::default()).collect())
     }
 }
 
@@ -140,7 +133,7 @@ impl Stats {
     }
 
     fn of(&self, spec: &'static Spec) -> Option<&CommandStats> {
-        self.here().commands.get(place(spec)?)
+        self.here().commands.0.get(place(spec)?)
     }
 
     /// Counts a call that ran.
@@ -223,7 +216,7 @@ impl Stats {
             for stats in self
                 .counts
                 .all()
-                .filter_map(|counts| counts.commands.get(at))
+                .filter_map(|counts| counts.commands.0.get(at))
             {
                 all.sums()
                     .zip(stats.sums())
@@ -237,7 +230,7 @@ impl Stats {
     pub(crate) fn total_calls(&self) -> u64 {
         self.counts
             .all()
-            .flat_map(|counts| &counts.commands)
+            .flat_map(|counts| &counts.commands.0)
             .map(|stats| stats.calls.get())
             .sum()
     }
@@ -247,6 +240,7 @@ impl Stats {
         for counts in self.counts.all() {
             counts
                 .commands
+                .0
                 .iter()
                 .flat_map(CommandStats::sums)
                 .for_each(Sum::reset);

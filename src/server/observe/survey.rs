@@ -102,19 +102,19 @@ impl Survey {
 impl SurveyedNode {
     /// Parses an entry of `DYNAMO.NODES`. The member's own report is left empty.
     pub fn of(reply: &Reply) -> SurveyedNode {
-        let said = |name| text(field(reply, name));
+        let string = |name| text(field(reply, name));
         let number = |name| int(field(reply, name)).unwrap_or(0);
-        let opinion = if said("myself") == "true" {
+        let opinion = if string("myself") == "true" {
             "live".to_owned()
         } else {
-            said("opinion")
+            string("opinion")
         };
         SurveyedNode {
-            id: said("id"),
-            name: said("name"),
-            address: said("address"),
-            tls_address: said("tls-address"),
-            zone: said("zone"),
+            id: string("id"),
+            name: string("name"),
+            address: string("address"),
+            tls_address: string("tls-address"),
+            zone: string("zone"),
             weight: number("weight"),
             owned: number("owned"),
             opinion,
@@ -234,12 +234,12 @@ impl Server {
 
     async fn survey(&self, node: &Node) -> Survey {
         let at = Instant::now();
-        let mut said = node.descriptions().await;
+        let mut reports = node.descriptions().await;
         let members = operate::nodes(&self.node());
         let mut nodes: Vec<SurveyedNode> = items(&members)
             .iter()
             .map(|member| {
-                let own = said
+                let own = reports
                     .remove(&text(field(member, "id")))
                     .map(|own| own.map_err(|why| why.to_string()))
                     .unwrap_or_else(|| Err("the node has only just joined".into()));

@@ -238,19 +238,10 @@ fn meminfo(text: &str) -> u64 {
 fn auxiliary(wanted: u64, otherwise: u64) -> u64 {
     const WORD: usize = size_of::<usize>();
     let raw = fs::read("/proc/self/auxv").unwrap_or_default();
-    let words: Vec<u64> = raw
-        .chunks_exact(WORD)
-        .map(|word| {
-            word.try_into()
-                .map_or(0, |word| usize::from_ne_bytes(word) as u64)
-        })
-        .collect();
-    let found = words
-        .chunks_exact(2)
-        .find(|pair| pair.first() == Some(&wanted));
-    found
-        .and_then(|pair| pair.get(1).copied())
-        .unwrap_or(otherwise)
+    let number = |word: [u8; WORD]| usize::from_ne_bytes(word) as u64;
+    let (entries, _) = raw.as_chunks::<WORD>().0.as_chunks::<2>();
+    let found = entries.iter().find(|[key, _]| number(*key) == wanted);
+    found.map_or(otherwise, |[_, value]| number(*value))
 }
 
 /// The wall clock, in milliseconds since the epoch.

@@ -2,7 +2,7 @@
 
 use crate::base::id::Db;
 use crate::base::version::redis_version;
-use crate::commands::core::facts::{CommandFacts, Facts};
+use crate::commands::core::facts::Facts;
 use crate::metrics::MetricsPage;
 use crate::metrics::redis as r;
 use crate::ring::slot::SLOTS;
@@ -59,26 +59,15 @@ fn clients(Facts { clients, stats, .. }: &Facts, page: &mut MetricsPage) {
     page.set(&r::NET_OUTPUT, stats.net_output_bytes);
 }
 
-fn commands(
-    Facts {
-        commands, stats, ..
-    }: &Facts,
-    page: &mut MetricsPage,
-) {
+fn commands(facts: &Facts, page: &mut MetricsPage) {
+    let (commands, stats) = (&facts.commands, &facts.stats);
     page.set(&r::COMMANDS_PROCESSED, stats.commands);
     page.set(&r::KEYSPACE_HITS, stats.keyspace_hits);
     page.set(&r::KEYSPACE_MISSES, stats.keyspace_misses);
-    for CommandFacts {
-        name,
-        calls,
-        failed,
-        rejected,
-        ..
-    } in commands
-    {
-        page.count(&r::COMMANDS, &[name], *calls);
-        page.count(&r::COMMANDS_FAILED, &[name], *failed);
-        page.count(&r::COMMANDS_REJECTED, &[name], *rejected);
+    for command in commands {
+        page.count(&r::COMMANDS, &[&command.name], command.calls);
+        page.count(&r::COMMANDS_FAILED, &[&command.name], command.failed);
+        page.count(&r::COMMANDS_REJECTED, &[&command.name], command.rejected);
     }
     let took = commands
         .iter()

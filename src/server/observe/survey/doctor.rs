@@ -300,7 +300,7 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
 }
 
 fn layouts(survey: &Survey) -> Vec<Finding> {
-    let hashes = by_value(survey, |_, own| own.text("layout_hash").to_owned());
+    let hashes = by_value(survey, |own| own.text("layout_hash").to_owned());
     let advice = "this resolves once all nodes have the latest layout: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
     let is_changing = survey.answered().any(|(_, own)| own.is("layout_changing"));
     different(&hashes)
@@ -471,7 +471,7 @@ fn settings(survey: &Survey) -> Vec<Finding> {
         return hidden;
     }
     let differing = ALIKE.iter().filter_map(|name| {
-        let values = by_value(survey, |_, own| {
+        let values = by_value(survey, |own| {
             own.settings.get(*name).cloned().unwrap_or_default()
         });
         Some(format!("'{name}' differs: {}", different(&values)?))
@@ -482,7 +482,7 @@ fn settings(survey: &Survey) -> Vec<Finding> {
 }
 
 fn versions(survey: &Survey) -> Vec<Finding> {
-    let versions = by_value(survey, |_, own| own.build());
+    let versions = by_value(survey, |own| own.build());
     let advice = "this is expected during a rolling upgrade; finish the upgrade soon";
     different(&versions)
         .map(|who| doubtful(format!("versions differ: {who}"), advice))
@@ -521,21 +521,19 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Groups node names by a value that each node reports.
-fn by_value(
-    survey: &Survey,
-    of: impl Fn(&SurveyedNode, &Own) -> String,
-) -> BTreeMap<String, Vec<&str>> {
+fn by_value(survey: &Survey, of: impl Fn(&Own) -> String) -> BTreeMap<String, Vec<&str>> {
     let mut all: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     survey
         .answered()
-        .for_each(|(node, own)| all.entry(of(node, own)).or_default().push(&node.name));
+        .for_each(|(node, own)| all.entry(of(own)).or_default().push(&node.name));
     all
 }
 
 /// Which nodes report which value, if they disagree.
 fn different(values: &BTreeMap<String, Vec<&str>>) -> Option<String> {
-    let said = |(value, nodes): (&String, &Vec<&str>)| format!("{value:?} at {}", nodes.join(", "));
-    (values.len() > 1).then(|| values.iter().map(said).collect::<Vec<_>>().join("; "))
+    let describe =
+        |(value, nodes): (&String, &Vec<&str>)| format!("{value:?} at {}", nodes.join(", "));
+    (values.len() > 1).then(|| values.iter().map(describe).collect::<Vec<_>>().join("; "))
 }
 
 #[cfg(test)]

@@ -85,23 +85,15 @@ pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
 
 /// Summarizes the layout and key counts in one line.
 pub(crate) fn contents(survey: &Survey) -> String {
-    let own = |name: &str| {
-        survey
-            .answered()
-            .next()
-            .map_or("?", |(_, own)| own.text(name))
-            .to_owned()
-    };
-    let of_databases = survey
-        .answered()
-        .next()
-        .map_or("", |(_, own)| own.text("database_replicas"));
+    let first = survey.answered().next().map(|(_, own)| own);
+    let own = |name: &str| first.map_or("?", |own| own.text(name));
+    let of_databases = first.map_or("", |own| own.text("database_replicas"));
     let apart = if of_databases.is_empty() {
         String::new()
     } else {
         format!(" (by database: {of_databases})")
     };
-    let keys = survey.answered().next().map_or(0, |(_, own)| keys(own));
+    let keys = first.map_or(0, keys);
     let copies = match own("replicas")
         .parse::<usize>()
         .unwrap_or(0)

@@ -26,7 +26,6 @@ use crate::model::RowKey;
 use crate::peer::{FetchRequest, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
 use crate::replication::fetch::{PartError, PartReader};
-use crate::replication::repair::throttle::Work;
 use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
@@ -225,11 +224,7 @@ impl Backups {
             return Err(BackupError::NoDatabase(db.0));
         }
         let count = rows.len();
-        self.core
-            .coordinator
-            .throttle()
-            .take_rows(Work::Repair, count, 0)
-            .await;
+        self.core.pace_repair(count, 0).await;
         let replace = restore.how == Return::Replace;
         let written = self
             .core
@@ -381,20 +376,10 @@ impl Files {
                 file.fill(backups, name, (&mut self.partitions, self.region))
                     .await?;
             }
-            let Some(row) = self
-                .files
-                .iter()
-                .filter_map(|file| file.rows.front())
-                .map(|(row, _)| row)
-                .min()
-                .cloned()
-            else {
-                self.region = self
-                    .files
-                    .iter()
-                    .filter_map(|file| file.ahead.as_ref())
-                    .map(|(region, _)| *region)
-                    .min();
+            let fronts = self.files.iter().filter_map(|file| file.rows.front());
+            let Some(row) = fronts.map(|(row, _)| row).min().cloned() else {
+                let headers = self.files.iter().filter_map(|file| file.ahead.as_ref());
+                self.region = headers.map(|(region, _)| *region).min();
                 let Some(region) = self.region else {
                     return Ok(None);
                 };
@@ -402,14 +387,8 @@ impl Files {
                 continue;
             };
             let cells: Vec<Cell> = self.files.iter_mut().map(|file| file.take(&row)).collect();
-            let known = self
-                .files
-                .iter()
-                .map(|file| file.known.as_ref().map(Snapshot::known));
-            let copies: Vec<_> = cells
-                .iter()
-                .zip(known)
-                .filter_map(|(cell, known)| Some((cell, known?)))
+            let copies: Vec<_> = std::iter::zip(&cells, &self.files)
+                .filter_map(|(cell, file)| Some((cell, file.known.as_ref()?.known())))
                 .collect();
             let mut cell = Cell::of_copies(&copies);
             if self.hiding.lets_pass(&row, &mut cell) {
@@ -474,11 +453,7 @@ impl FileOf {
     /// Removes and returns this file's versions of `row`, which may be none.
     fn take(&mut self, row: &Bytes) -> Cell {
         let is_there = self.rows.front().is_some_and(|(next, _)| next == row);
-        let taken = if is_there {
-            self.rows.pop_front()
-        } else {
-            None
-        };
+        let taken = is_there.then(|| self.rows.pop_front()).flatten();
         taken.map(|(_, cell)| cell).unwrap_or_default()
     }
 }
