@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::acl::categories;
-use super::core::call::Call;
+use super::core::call::{Call, int_reply};
 use super::core::errors::{Answer, SYNTAX};
 use super::core::host::CommandQuery;
 use super::core::modules::MODULES;
@@ -17,7 +17,7 @@ use crate::resp::Reply;
 pub fn run(query: CommandQuery, call: &Call) -> Answer {
     match query {
         CommandQuery::All => Ok(all_entries()),
-        CommandQuery::Count => Ok(Reply::Int(commands().len().try_into().unwrap_or(i64::MAX))),
+        CommandQuery::Count => Ok(int_reply(commands().len())),
         CommandQuery::Docs => docs(call),
         CommandQuery::GetKeys => get_keys(call),
         CommandQuery::GetKeysAndFlags => get_keys_and_flags(call),

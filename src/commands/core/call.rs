@@ -58,6 +58,18 @@ pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }
 
+/// Parses an integer greater than 0.
+pub(crate) fn above_zero<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+    parse_i64(arg).filter(|number| *number > 0)?.try_into().ok()
+}
+
+/// Returns the value of the keyword that equals `arg`, ignoring case.
+pub(crate) fn keyword<T: Copy>(arg: &[u8], keywords: &[(&str, T)]) -> Option<T> {
+    let mut keywords = keywords.iter();
+    let found = keywords.find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
+    found.map(|(_, value)| *value)
+}
+
 /// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
 pub(crate) fn int_reply(count: impl TryInto<i64>) -> Reply {
     Reply::Int(count.try_into().unwrap_or(i64::MAX))

@@ -7,7 +7,7 @@ pub(crate) mod migrate;
 mod restore;
 
 pub(crate) use self::encode::{Encoded, KeyEncoder, encode_key};
-pub(crate) use self::restore::{BAD_FOOTER, BAD_FORMAT};
+pub(crate) use self::restore::BAD_FOOTER;
 use super::core::call::Call;
 use super::core::errors::Answer;
 use super::core::handling::Secrets;

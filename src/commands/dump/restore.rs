@@ -8,8 +8,8 @@ use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
 use crate::commands::bloom::restore_filter;
 use crate::commands::core::call::Call;
-pub(crate) use crate::commands::core::errors::BAD_FORMAT;
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, invalid_expire};
+
+use crate::commands::core::errors::{Answer, BAD_FORMAT, CommandError, SYNTAX, invalid_expire};
 use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{BAD_FOOTER, BAD_FORMAT, encode_key};
+use super::{BAD_FOOTER, encode_key};
 use crate::base::crc64::crc64;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
+use crate::commands::core::errors::BAD_FORMAT;
 use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, Cursor, int};
+use super::core::call::{Call, Cursor, int, int_reply};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::host::Host;
@@ -131,7 +131,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
     let (cell, parts) = (view.cell(key)?, view.holds(key)?.parts);
     let cell = view.load_cell(cell)?;
     let kinds = parts.iter().map(|held| {
-        let count = ("count", Reply::Int(signed(held.count)));
+        let count = ("count", int_reply(held.count));
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
     });
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
@@ -292,8 +292,8 @@ fn named(version: &Version) -> [(&'static str, Reply); 3] {
     let stamp = version.stamp.ms();
     [
         ("actor", Reply::bulk(actor.to_string())),
-        ("counter", Reply::Int(signed(counter))),
-        ("stamp", Reply::Int(signed(stamp))),
+        ("counter", int_reply(counter)),
+        ("stamp", int_reply(stamp)),
     ]
 }
 
@@ -389,7 +389,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         let (cell, now) = (of.cell(draft, key)?, draft.now());
         let left =
             Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
-        return Ok(Reply::Int(signed(left as u64)));
+        return Ok(int_reply(left as u64));
     }
     let context = open(draft, key, call.arg(at + 1))?;
     draft.remove_with_context(key, &context)?;
@@ -401,7 +401,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     // A counter that was only ever incremented has no base value, but counts as one value.
     let left =
         Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
-    Ok(Reply::Int(signed(left as u64)))
+    Ok(int_reply(left as u64))
 }
 
 /// Verifies and decodes a client's causal context. `-` and the empty string mean the empty context.

@@ -6,20 +6,22 @@ pub(crate) mod piece;
 pub(crate) mod scored;
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, Cursor, int};
+use super::core::call::{Call, Cursor, above_zero, int, int_reply, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::base::rng::Rng;
+use crate::causality::expiry::Deadline;
 use crate::memory::HEADROOM;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 pub use crate::model::name::name_of;
 use crate::model::name::{self, HASH_BYTES};
-use crate::model::{Element, Fault, KeyReader, View};
+use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
@@ -362,6 +364,89 @@ pub(crate) fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     } else {
         Draw::Different(count.unsigned_abs())
     })
+}
+
+/// Ends a scan if `is_done`.
+pub(super) fn break_if(is_done: bool) -> ControlFlow<()> {
+    if is_done {
+        ControlFlow::Break(())
+    } else {
+        ControlFlow::Continue(())
+    }
+}
+
+/// Writes an element without an expiry. Returns whether the element is new.
+pub(super) fn put_persistent(
+    draft: &mut Draft,
+    key: &[u8],
+    kind: Kind,
+    name: &[u8],
+    value: Bytes,
+) -> Result<bool, Fault> {
+    draft.put_element(key, kind, name, value, Ttl::Set(Deadline::Never))
+}
+
+/// Runs `HLEN`, `LLEN`, `SCARD` or `ZCARD`.
+pub(super) fn cardinality(call: &Call, view: &mut View, kind: Kind) -> Answer {
+    let held = view.open(call.arg(1), kind)?;
+    Ok(int_reply(held.map_or(0, |held| held.count)))
+}
+
+/// Runs `HDEL`, `SREM` or `ZREM`.
+pub(super) fn remove_named(call: &Call, draft: &mut Draft, kind: Kind) -> Answer {
+    let (key, mut removed) = (call.arg(1), 0);
+    if draft.open(key, kind)?.is_some() {
+        for member in call.cursor(2).rest() {
+            removed += i64::from(draft.remove_element(key, kind, &name_of(member))?);
+        }
+    }
+    Ok(Reply::Int(removed))
+}
+
+/// Runs `HRANDFIELD`, `SRANDMEMBER` or `ZRANDMEMBER`. With the argument `option`, each name is paired with its `value`.
+pub(super) fn random_members(
+    call: &Call,
+    view: &mut View,
+    kind: Kind,
+    option: &str,
+    value: fn(&Element, u64) -> Reply,
+) -> Answer {
+    let (key, mut rest) = (call.arg(1), call.cursor(3));
+    let count = call.args.get(2).map(|arg| drawn(arg)).transpose()?;
+    let with_values = rest.take(option);
+    rest.finish()?;
+    if with_values
+        && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2)
+    {
+        return Err("ERR value is out of range".into());
+    }
+    let found = match view.open(key, kind)? {
+        Some(held) => draw(view, key, held, count.unwrap_or(Draw::Different(1)))?,
+        None => Vec::new(),
+    };
+    let mut names = found.iter().map(|element| Reply::Bulk(member_of(element)));
+    let values = found.iter().map(|element| value(element, view.now()));
+    Ok(match count {
+        None => names.next().unwrap_or(Reply::Nil),
+        Some(_) if with_values => Reply::Pairs(names.zip(values).collect()),
+        Some(_) => Reply::array(names),
+    })
+}
+
+/// Parses `numkeys key [key ...] end [COUNT count]` from argument `at` on. Returns the keys, the end and the count.
+pub(super) fn parse_mpop<'a, T: Copy>(
+    call: &Call<'a>,
+    at: usize,
+    ends: [(&str, T); 2],
+) -> Result<(&'a [Bytes], T, u64), CommandError> {
+    let numkeys = above_zero(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
+    let (mut rest, mut count) = (call.cursor(at + 1), 1);
+    let keys = rest.next_args(numkeys).ok_or(SYNTAX)?;
+    let end = keyword(rest.expect()?, &ends).ok_or(SYNTAX)?;
+    if rest.take("COUNT") {
+        count = above_zero(rest.expect()?).ok_or("ERR count should be greater than 0")?;
+    }
+    rest.finish().map(|()| (keys, end, count))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use smallvec::smallvec;
 use super::{field_events, read, text, write};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor, int};
+use crate::commands::core::call::{Call, Cursor, above_zero, int};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
 use crate::commands::core::notify::{Events, FieldEvents};
 use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
@@ -129,20 +129,12 @@ fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], Command
     let count = rest
         .next_arg()
         .ok_or_else(|| wrong_arity(&call.spec.full_name()))?;
-    let count = counted(count).ok_or(NOT_POSITIVE)?;
+    let count = above_zero::<usize>(count).ok_or(NOT_POSITIVE)?;
     let named = rest.rest();
     if count != named.len() {
         return Err("ERR The `numfields` parameter must match the number of arguments".into());
     }
     Ok(named)
-}
-
-/// Parses a positive field count.
-fn counted(arg: &[u8]) -> Option<usize> {
-    int(arg)
-        .ok()
-        .and_then(|count| usize::try_from(count).ok())
-        .filter(|count| *count > 0)
 }
 
 /// Parses a field count, then `words` arguments per field. Options may follow. `uncounted` is the error for an invalid count.
@@ -151,7 +143,7 @@ fn counted_fields<'a>(
     words: usize,
     uncounted: &'static str,
 ) -> Result<&'a [Bytes], CommandError> {
-    let count = counted(rest.expect()?).filter(|it| i32::try_from(*it).is_ok());
+    let count = above_zero::<usize>(rest.expect()?).filter(|it| i32::try_from(*it).is_ok());
     let fields = rest.next_args(count.ok_or(uncounted)? * words);
     Ok(fields.ok_or("ERR wrong number of arguments")?)
 }
@@ -233,15 +225,11 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
             (Some("LT"), end) => end.is_none_or(|end| at < end),
             _ => true,
         };
-        if allowed {
-            Ok(if end_at(draft, key, field, Deadline::At(at))? {
-                GONE
-            } else {
-                DONE
-            })
-        } else {
-            Ok(REFUSED)
+        if !allowed {
+            return Ok(REFUSED);
         }
+        let is_deleted = end_at(draft, key, field, Deadline::At(at))?;
+        Ok(if is_deleted { GONE } else { DONE })
     })
 }
 

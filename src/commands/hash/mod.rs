@@ -9,17 +9,18 @@ mod tests;
 use bytes::Bytes;
 
 use super::core::call::Call;
-use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
+use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, wrong_arity};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
-use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
+use super::elements::{
+    all, cardinality, member_of, name_of, put_persistent, random_members, remove_named, scan,
+};
 use super::string::kept;
 use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
-use crate::causality::expiry::Deadline;
 use crate::commands::core::call::int_reply;
 use crate::model::key_reader::HeldKind;
-use crate::model::{Draft, Element, Fault, IncrError, KeyReader, Ttl, View};
+use crate::model::{Draft, Element, Fault, IncrError, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
 
 /// The hash commands of Redis 7.2.
@@ -52,7 +53,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(field_events::SET),
-    write("HDEL", "key field [field ...]", hdel)
+    write("HDEL", "key field [field ...]", |c, d| remove_named(c, d, Kind::Hash))
         .doc(
             "Removes fields of a hash.",
             "2.0.0",
@@ -98,7 +99,7 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns the length of a field of a hash.", "3.2.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
-    read("HLEN", "key", hlen)
+    read("HLEN", "key", |c, v| cardinality(c, v, Kind::Hash))
         .doc("Returns the number of fields of a hash.", "2.0.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
@@ -177,13 +178,7 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
 
 /// Sets a field and clears its TTL. Returns whether the field is new.
 fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<bool, Fault> {
-    draft.put_element(
-        key,
-        Kind::Hash,
-        &name_of(field),
-        kept(value),
-        Ttl::Set(Deadline::Never),
-    )
+    put_persistent(draft, key, Kind::Hash, &name_of(field), kept(value))
 }
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
@@ -194,18 +189,6 @@ fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
     }
     set(draft, key, call.arg(2), call.arg(3))?;
     Ok(Reply::Int(1))
-}
-
-fn hdel(call: &Call, draft: &mut Draft) -> Answer {
-    let key = call.arg(1);
-    if draft.open(key, Kind::Hash)?.is_none() {
-        return Ok(Reply::Int(0));
-    }
-    let mut removed = 0;
-    for field in call.args.get(2..).unwrap_or_default() {
-        removed += i64::from(draft.remove_element(key, Kind::Hash, &name_of(field))?);
-    }
-    Ok(Reply::Int(removed))
 }
 
 fn hincrby(call: &Call, draft: &mut Draft) -> Answer {
@@ -219,7 +202,10 @@ fn hincrby(call: &Call, draft: &mut Draft) -> Answer {
 
 fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let (key, field, by) = (call.arg(1), call.arg(2), call.arg(3));
-    check_float(by)?;
+    // Redis validates the increment before it reads the key.
+    if !parse_long_double(by).ok_or(NOT_A_FLOAT)?.is_finite() {
+        return Err("ERR value is NaN or Infinity".into());
+    }
     let held = draft.begin(key, Kind::Hash)?;
     let current = text(draft, key, held, field)?.unwrap_or(Bytes::from_static(b"0"));
     if parse_long_double(&current).is_none() {
@@ -229,16 +215,6 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let sum = Bytes::from(sum);
     draft.amend_element(key, Kind::Hash, &name_of(field), sum.clone())?;
     Ok(Reply::Bulk(sum))
-}
-
-/// Validates the increment, which Redis does before it reads the key.
-fn check_float(by: &[u8]) -> Result<(), CommandError> {
-    let number = parse_long_double(by).ok_or(NOT_A_FLOAT)?;
-    if number.is_finite() {
-        Ok(())
-    } else {
-        Err("ERR value is NaN or Infinity".into())
-    }
 }
 
 /// Returns the value of a hash field.
@@ -255,14 +231,14 @@ fn text(
         .map(|element| element.text(now)))
 }
 
-fn hget(call: &Call, view: &mut View) -> Answer {
+/// Returns the value for the arguments `key field`.
+fn named_field(call: &Call, view: &mut View) -> Result<Option<Bytes>, Fault> {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::bulk_or_nil(text(
-        view,
-        call.arg(1),
-        held,
-        call.arg(2),
-    )?))
+    text(view, call.arg(1), held, call.arg(2))
+}
+
+fn hget(call: &Call, view: &mut View) -> Answer {
+    Ok(Reply::bulk_or_nil(named_field(call, view)?))
 }
 
 fn hmget(call: &Call, view: &mut View) -> Answer {
@@ -275,32 +251,17 @@ fn hmget(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hexists(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(
-        text(view, call.arg(1), held, call.arg(2))?.is_some().into(),
-    ))
+    Ok(int_reply(named_field(call, view)?.is_some()))
 }
 
 fn hstrlen(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(
-        text(view, call.arg(1), held, call.arg(2))?.map_or(0, |text| text.len() as i64),
-    ))
-}
-
-fn hlen(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(int_reply(held.map_or(0, |held| held.count)))
+    Ok(int_reply(named_field(call, view)?.map_or(0, |it| it.len())))
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    let pair = |element: &Element, now| {
-        [
-            Reply::Bulk(member_of(element)),
-            Reply::Bulk(element.text(now)),
-        ]
-    };
+    let pair =
+        |element: &Element, now| [Reply::Bulk(member_of(element)), value_reply(element, now)];
     all(view, call.arg(1), held, ReplyShape::Map, pair)
 }
 
@@ -318,51 +279,20 @@ fn hvals(call: &Call, view: &mut View) -> Answer {
         call.arg(1),
         held,
         ReplyShape::Array,
-        |element, now| [Reply::Bulk(element.text(now))],
+        |element, now| [value_reply(element, now)],
     )
 }
 
 fn hrandfield(call: &Call, view: &mut View) -> Answer {
-    let key = call.arg(1);
-    let count = call.args.get(2).map(|arg| drawn(arg)).transpose()?;
-    let with_values = match call.args.get(3) {
-        Some(word) if call.args.len() == 4 && word.eq_ignore_ascii_case(b"WITHVALUES") => true,
-        Some(_) => return Err(SYNTAX.into()),
-        None => false,
-    };
-    if with_values
-        && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2)
-    {
-        return Err("ERR value is out of range".into());
-    }
-    let held = view.open(key, Kind::Hash)?;
-    let Some(held) = held else {
-        return Ok(if count.is_some() {
-            Reply::Array(Vec::new())
-        } else {
-            Reply::Nil
-        });
-    };
-    let now = view.now();
-    let found = draw(view, key, held, count.unwrap_or(Draw::Different(1)))?;
-    let pairs = found.iter().map(|element| {
-        (
-            Reply::Bulk(member_of(element)),
-            Reply::Bulk(element.text(now)),
-        )
-    });
-    Ok(match (count, with_values) {
-        (None, _) => pairs.map(|(field, _)| field).next().unwrap_or(Reply::Nil),
-        (Some(_), false) => Reply::Array(pairs.map(|(field, _)| field).collect()),
-        (Some(_), true) => Reply::Pairs(pairs.collect()),
-    })
+    random_members(call, view, Kind::Hash, "WITHVALUES", value_reply)
+}
+
+fn value_reply(element: &Element, now: u64) -> Reply {
+    Reply::Bulk(element.text(now))
 }
 
 fn hscan(call: &Call, view: &mut View) -> Answer {
     scan(call, view, Kind::Hash, |element: &Element, now, _| {
-        vec![
-            Reply::Bulk(member_of(element)),
-            Reply::Bulk(element.text(now)),
-        ]
+        vec![Reply::Bulk(member_of(element)), value_reply(element, now)]
     })
 }

@@ -4,7 +4,7 @@ use super::document::Result;
 use super::json_value::{Json, ParseError, Spacing};
 use super::jsonpath::Path;
 use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::resp::Reply;
 
@@ -52,7 +52,7 @@ pub(super) fn operand(arg: &[u8]) -> Result<Json> {
 }
 
 pub(super) fn count(number: impl TryInto<i64>) -> Reply {
-    Reply::Int(number.try_into().unwrap_or(i64::MAX))
+    int_reply(number)
 }
 
 /// Builds the array reply for a JSONPath, with nil for each match of the wrong type.

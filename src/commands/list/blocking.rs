@@ -77,7 +77,7 @@ pub(super) const BLMOVE: Spec = write(
 .events(Events::Computed(super::move_events))
 .key_by_key(KeyByKey::MoveElement);
 
-pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", brpoplpush)
+pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", blmove)
     .doc(
         "Moves the last element of a list to the beginning of another; blocks if there is none.",
         "2.2.0",
@@ -151,9 +151,4 @@ fn blmove(call: &Call, draft: &mut Draft) -> Answer {
     let (from, to) = ends_moved(call)?;
     last_as_seconds(call)?;
     move_element(call, draft, from, to)
-}
-
-fn brpoplpush(call: &Call, draft: &mut Draft) -> Answer {
-    last_as_seconds(call)?;
-    move_element(call, draft, End::Right, End::Left)
 }

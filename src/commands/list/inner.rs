@@ -9,19 +9,13 @@ use super::push_pop::{position_of, push, remove, remove_all};
 use super::walk::{from_end, slice, walk};
 use crate::base::kind::Kind;
 use crate::causality::Position;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, int, int_reply};
+use crate::commands::core::call::{Call, int, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
-use crate::commands::elements::{READ_AT_ONCE, scrolled, within_signs};
+use crate::commands::elements::{READ_AT_ONCE, break_if, put_persistent, scrolled, within_signs};
 use crate::commands::string::kept;
 use crate::model::key_reader::HeldKind;
-use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
+use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
-
-pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::List)?;
-    Ok(int_reply(held.map_or(0, |held| held.count)))
-}
 
 /// Clamps the inclusive range `start..=stop` to a list of `count` elements, and returns (first index, length). Negative indexes
 /// count from the end.
@@ -69,19 +63,8 @@ pub(crate) fn at_index(
     held: HeldKind,
     index: i64,
 ) -> Result<Option<Element>, Fault> {
-    let (end, skipped) = if index < 0 {
-        (End::Right, !index)
-    } else {
-        (End::Left, index)
-    };
-    let skipped = skipped.unsigned_abs();
-    if skipped >= held.count {
+    let (first, 1) = between(index, index, held.count) else {
         return Ok(None);
-    }
-    let first = if end == End::Right {
-        held.count - 1 - skipped
-    } else {
-        skipped
     };
     Ok(slice(reader, key, held, first, 1)?.pop())
 }
@@ -101,13 +84,7 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let held = draft.open(key, Kind::List)?.ok_or(NO_SUCH_KEY)?;
     let element = at_index(draft, key, held, call.int(2)?)?.ok_or("ERR index out of range")?;
-    draft.put_element(
-        key,
-        Kind::List,
-        &element.name,
-        kept(call.arg(3)),
-        Ttl::Set(Deadline::Never),
-    )?;
+    put_persistent(draft, key, Kind::List, &element.name, kept(call.arg(3)))?;
     Ok(Reply::ok())
 }
 
@@ -136,13 +113,7 @@ fn seek(
 
 pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     let (key, pivot) = (call.arg(1), call.arg(3));
-    let before = if call.arg(2).eq_ignore_ascii_case(b"BEFORE") {
-        true
-    } else if call.arg(2).eq_ignore_ascii_case(b"AFTER") {
-        false
-    } else {
-        return Err(SYNTAX.into());
-    };
+    let before = keyword(call.arg(2), &[("BEFORE", true), ("AFTER", false)]).ok_or(SYNTAX)?;
     let Some(held) = draft.open(key, Kind::List)? else {
         return Ok(Reply::Int(0));
     };
@@ -150,12 +121,12 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
         return Ok(Reply::Int(-1));
     };
     let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot(key)?);
-    draft.put_element(
+    put_persistent(
+        draft,
         key,
         Kind::List,
         &position.encode(),
         kept(call.arg(4)),
-        Ttl::Set(Deadline::Never),
     )?;
     Ok(int_reply(held.count.saturating_add(1)))
 }
@@ -185,11 +156,7 @@ fn neighbours(
             } else {
                 (at, None)
             });
-            return if before {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            };
+            return break_if(before);
         }
         last = Some(element.name);
         ControlFlow::Continue(())
@@ -210,11 +177,7 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
     let mut found = Vec::new();
     seek(draft, (key, held), from, wanted, u64::MAX, |element, _| {
         found.push(element);
-        if found.len() as u64 == most {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
+        break_if(found.len() as u64 == most)
     })?;
     remove(draft, key, held, &found)?;
     Ok(int_reply(found.len()))
@@ -229,21 +192,11 @@ pub(super) fn ltrim(call: &Call, draft: &mut Draft) -> Answer {
     if len == 0 && remove_all(draft, key)? {
         return Ok(Reply::ok());
     }
-    let mut trimmed = from_end(
-        draft,
-        key,
-        held,
-        End::Left,
-        if len == 0 { held.count } else { first },
-    )?;
+    let front = if len == 0 { held.count } else { first };
+    let mut trimmed = from_end(draft, key, held, End::Left, front)?;
     if len > 0 {
-        trimmed.extend(from_end(
-            draft,
-            key,
-            held,
-            End::Right,
-            held.count - first - len,
-        )?);
+        let back = held.count - first - len;
+        trimmed.extend(from_end(draft, key, held, End::Right, back)?);
     }
     remove(draft, key, held, &trimmed)?;
     Ok(Reply::ok())
@@ -321,11 +274,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
                     held.count.saturating_sub(distance + 1)
                 };
                 indexes.push(int_reply(index));
-                if indexes.len() as u64 == most {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
+                break_if(indexes.len() as u64 == most)
             },
         )?;
     }

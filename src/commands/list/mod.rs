@@ -1,7 +1,7 @@
 //! List commands. Each element is a row keyed by its position. Concurrent pushes all survive, in the same order on every replica.
 //! If two replicas pop an element concurrently, both deliver it.
 //!
-//! Lists in one partition change atomically. The fallback for a move between partitions is a push followed by a removal.
+//! Commands are atomic over any keys. The fallback for a move between partitions is a push followed by a removal.
 
 mod blocking;
 mod inner;
@@ -16,11 +16,12 @@ use bytes::Bytes;
 use smallvec::smallvec;
 
 use super::core::across::KeyByKey;
-use super::core::call::Call;
+use super::core::call::{Call, keyword};
 use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use crate::base::kind::Kind;
+use crate::commands::elements::cardinality;
 use crate::model::Became;
 
 pub(crate) use inner::{at_index, replace};
@@ -114,7 +115,7 @@ pub const TABLE: &[Spec] = &[
     .access(MOVES)
     .events(Events::Computed(move_events))
     .key_by_key(KeyByKey::MoveElement),
-    write("RPOPLPUSH", "source destination", push_pop::rpoplpush)
+    write("RPOPLPUSH", "source destination", push_pop::lmove)
         .doc(
             "Moves the last element of a list to the beginning of another.",
             "1.2.0",
@@ -126,7 +127,7 @@ pub const TABLE: &[Spec] = &[
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
         .events(Events::Computed(move_events))
         .key_by_key(KeyByKey::MoveElement),
-    read("LLEN", "key", inner::llen)
+    read("LLEN", "key", |c, v| cardinality(c, v, Kind::List))
         .doc("Returns the number of elements of a list.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
@@ -241,11 +242,5 @@ fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
 
 /// Parses `LEFT` or `RIGHT`.
 fn end_of(arg: &Bytes) -> Result<End, CommandError> {
-    if arg.eq_ignore_ascii_case(b"LEFT") {
-        Ok(End::Left)
-    } else if arg.eq_ignore_ascii_case(b"RIGHT") {
-        Ok(End::Right)
-    } else {
-        Err(SYNTAX.into())
-    }
+    Ok(keyword(arg, &[("LEFT", End::Left), ("RIGHT", End::Right)]).ok_or(SYNTAX)?)
 }

@@ -5,16 +5,14 @@ use bytes::Bytes;
 use super::end_of;
 use super::walk::from_end;
 use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
 use crate::causality::Position;
-use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::commands::core::spec::Keys;
-use crate::commands::elements::positive;
+use crate::commands::elements::{parse_mpop, positive, put_persistent};
 use crate::commands::string::kept;
 use crate::model::key_reader::HeldKind;
-use crate::model::{Draft, Element, Fault, KeyReader, Ttl};
+use crate::model::{Draft, Element, Fault, KeyReader};
 use crate::resp::Reply;
 
 /// An end of a list.
@@ -52,13 +50,7 @@ pub(crate) fn push(
             End::Right => (outermost.as_ref(), None),
         };
         let position = Position::between(left, right, draft.next_dot(key)?);
-        draft.put_element(
-            key,
-            Kind::List,
-            &position.encode(),
-            kept(element),
-            Ttl::Set(Deadline::Never),
-        )?;
+        put_persistent(draft, key, Kind::List, &position.encode(), kept(element))?;
         outermost = Some(position);
     }
     Ok(())
@@ -170,11 +162,7 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
     }
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
     let Some(held) = draft.open(key, Kind::List)? else {
-        return Ok(if count.is_some() {
-            Reply::NilArray
-        } else {
-            Reply::Nil
-        });
+        return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     };
     let (popped, now) = (pop(draft, key, held, end, count.unwrap_or(1))?, draft.now());
     let mut popped = popped.iter().map(|element| Reply::Bulk(element.text(now)));
@@ -208,30 +196,9 @@ pub(super) struct Counted<'a> {
 impl<'a> Counted<'a> {
     /// Parses the arguments starting at position `at`.
     pub(super) fn parse(call: &Call<'a>, at: usize) -> Result<Counted<'a>, CommandError> {
-        let number = |arg: &Bytes| {
-            parse_i64(arg)
-                .and_then(|number| u64::try_from(number).ok())
-                .filter(|n| *n > 0)
-        };
-        let keys = number(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
-        let keys = usize::try_from(keys)
-            .ok()
-            .and_then(|count| call.args.get(at + 1..(at + 1).checked_add(count)?));
-        let keys = keys.ok_or(SYNTAX)?;
-        let mut rest = call.cursor(at + 1 + keys.len());
-        let end = end_of(rest.expect()?)?;
-        let mut count = None;
-        while !rest.rest().is_empty() {
-            if count.is_some() || !rest.take("COUNT") {
-                return Err(SYNTAX.into());
-            }
-            count = Some(number(rest.expect()?).ok_or("ERR count should be greater than 0")?);
-        }
-        Ok(Counted {
-            keys,
-            end,
-            count: count.unwrap_or(1),
-        })
+        let (keys, end, count) =
+            parse_mpop(call, at, [("LEFT", End::Left), ("RIGHT", End::Right)])?;
+        Ok(Counted { keys, end, count })
     }
 
     /// Pops from the first key that has elements.
@@ -247,12 +214,8 @@ impl<'a> Counted<'a> {
 }
 
 pub(super) fn lmove(call: &Call, draft: &mut Draft) -> Answer {
-    let (from, to) = (end_of(call.arg(3))?, end_of(call.arg(4))?);
+    let (from, to) = ends_moved(call)?;
     move_element(call, draft, from, to)
-}
-
-pub(super) fn rpoplpush(call: &Call, draft: &mut Draft) -> Answer {
-    move_element(call, draft, End::Right, End::Left)
 }
 
 /// Moves an element between the two keys of a call.
@@ -269,13 +232,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
     if source == target && (held.count == 1 || from == to) {
         // The element would return to the same position, so rewrite it in place.
         let name = &element.name;
-        draft.put_element(
-            source,
-            Kind::List,
-            name,
-            text.clone(),
-            Ttl::Set(Deadline::Never),
-        )?;
+        put_persistent(draft, source, Kind::List, name, text.clone())?;
         return Ok(Reply::Bulk(text));
     }
     draft.begin(target, Kind::List)?;

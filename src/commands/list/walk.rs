@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
+use crate::commands::elements::break_if;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Element, Fault, KeyReader};
 
@@ -72,11 +73,7 @@ pub(crate) fn from_end(
         usize::try_from(len).unwrap_or(PAGE),
         |element| {
             taken.push(element);
-            if taken.len() as u64 == len {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
+            break_if(taken.len() as u64 == len)
         },
     )?;
     Ok(taken)

@@ -3,7 +3,7 @@
 use super::connection::{check_name, is_plain};
 use super::{client_kill, client_list, client_tracking};
 use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, misused};
 use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause, PauseScope};
@@ -114,7 +114,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
 }
 
 fn id(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::Int(session.id.try_into().unwrap_or(i64::MAX)))
+    Ok(int_reply(session.id))
 }
 
 fn get_name(_: &Call, session: &Session, _: &dyn Host) -> Answer {
@@ -199,11 +199,7 @@ fn maint_notifications(call: &Call, session: &mut Session, _: &dyn Host) -> Answ
 }
 
 fn on_or_off(arg: &[u8]) -> Result<bool, CommandError> {
-    match &arg.to_ascii_lowercase()[..] {
-        b"on" => Ok(true),
-        b"off" => Ok(false),
-        _ => Err(SYNTAX.into()),
-    }
+    Ok(keyword(arg, &[("ON", true), ("OFF", false)]).ok_or(SYNTAX)?)
 }
 
 fn pause(call: &Call, _: &Session, host: &dyn Host) -> Answer {

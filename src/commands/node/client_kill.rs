@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::client_list::{Kind, connections};
 use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, above_zero, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::core::host::Host;
@@ -36,7 +36,7 @@ pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answe
     match (old_form, count) {
         (true, 0) => Err("ERR No such client".into()),
         (true, _) => Ok(Reply::ok()),
-        (false, _) => Ok(Reply::Int(count.try_into().unwrap_or(i64::MAX))),
+        (false, _) => Ok(int_reply(count)),
     }
 }
 
@@ -70,13 +70,19 @@ impl<'a> Filter<'a> {
                 return Err(SYNTAX.into());
             };
             match &name.to_ascii_lowercase()[..] {
-                b"id" => filter.id = Some(id(value)?),
+                b"id" => {
+                    filter.id =
+                        Some(above_zero(value).ok_or("ERR client-id should be greater than 0")?)
+                }
                 b"type" => filter.kind = Some(Kind::read(value)?),
                 b"addr" => filter.addr = Some(value),
                 b"laddr" => filter.laddr = Some(value),
                 b"user" => filter.user = Some(user(value, host)?),
                 b"maxage" => filter.least_age_s = age(value)?,
-                b"skipme" => filter.skip_me = yes_or_no(value)?,
+                b"skipme" => {
+                    filter.skip_me =
+                        keyword(value, &[("YES", true), ("NO", false)]).ok_or(SYNTAX)?
+                }
                 _ => return Err(SYNTAX.into()),
             }
         }
@@ -96,13 +102,6 @@ impl<'a> Filter<'a> {
     }
 }
 
-fn id(value: &[u8]) -> Result<u64, CommandError> {
-    let id = parse_i64(value)
-        .and_then(|id| u64::try_from(id).ok())
-        .filter(|&id| id > 0);
-    id.ok_or("ERR client-id should be greater than 0".into())
-}
-
 fn age(value: &[u8]) -> Result<u64, CommandError> {
     match parse_i64(value) {
         None => Err("ERR maxage is not an integer or out of range".into()),
@@ -116,14 +115,6 @@ fn user<'a>(name: &'a [u8], host: &dyn Host) -> Result<&'a [u8], CommandError> {
         return Ok(name);
     }
     Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)).into())
-}
-
-fn yes_or_no(value: &[u8]) -> Result<bool, CommandError> {
-    match &value.to_ascii_lowercase()[..] {
-        b"yes" => Ok(true),
-        b"no" => Ok(false),
-        _ => Err(SYNTAX.into()),
-    }
 }
 
 #[cfg(test)]

@@ -63,16 +63,17 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 pub(in crate::commands) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let wanted = Wanted::read(call)?;
     let connections = connections(call, session, host);
-    let lines: String = match wanted {
-        Wanted::All => connections.iter().map(line).collect(),
-        Wanted::Of(kind) => connections
-            .iter()
-            .filter(|facts| Kind::of(facts) == kind)
-            .map(line)
-            .collect(),
-        Wanted::Ids(ids) => {
+    let lines: String = match call.cursor(2).rest() {
+        [] => connections.iter().map(line).collect(),
+        [option, kind] if option.eq_ignore_ascii_case(b"TYPE") => {
+            let kind = Kind::read(kind)?;
+            let matching = connections.iter().filter(|facts| Kind::of(facts) == kind);
+            matching.map(line).collect()
+        }
+        [option, ids @ ..] if option.eq_ignore_ascii_case(b"ID") && !ids.is_empty() => {
+            let ids: Option<Vec<i64>> = ids.iter().map(|id| parse_i64(id)).collect();
+            let ids = ids.ok_or("ERR Invalid client ID")?;
             let by_id = |id: &i64| {
                 connections
                     .iter()
@@ -80,36 +81,9 @@ pub(in crate::commands) fn list(call: &Call, session: &Session, host: &dyn Host)
             };
             ids.iter().filter_map(by_id).map(line).collect()
         }
+        _ => return Err(SYNTAX.into()),
     };
     Ok(Reply::text(lines))
-}
-
-enum Wanted {
-    All,
-    Of(Kind),
-    Ids(Vec<i64>),
-}
-
-impl Wanted {
-    fn read(call: &Call) -> Result<Wanted, CommandError> {
-        match (
-            call.args
-                .get(2)
-                .map(|option| option.to_ascii_lowercase())
-                .as_deref(),
-            call.args.get(3..),
-        ) {
-            (None, _) => Ok(Wanted::All),
-            (Some(b"type"), Some([kind])) => Ok(Wanted::Of(Kind::read(kind)?)),
-            (Some(b"id"), Some(ids @ [_, ..])) => {
-                let ids = ids
-                    .iter()
-                    .map(|id| parse_i64(id).ok_or("ERR Invalid client ID"));
-                Ok(Wanted::Ids(ids.collect::<Result<_, _>>()?))
-            }
-            _ => Err(SYNTAX.into()),
-        }
-    }
 }
 
 /// Returns all connections sorted by id, with the caller's entry updated for the current command.

@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use crate::base::num::parse_i64;
 use crate::commands::absent::instead_of;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::host::Host;
@@ -153,7 +153,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "3.0.0",
         "O(N) where N is the number of known nodes. The command may execute a FLUSHALL as a side effect.",
     ),
-    sub("SAVECONFIG", "", save_config).flags(CHANGES).doc(
+    sub("SAVECONFIG", "", accept).flags(CHANGES).doc(
         "Writes the cluster's state to disk; on cluster-port only.",
         "3.0.0",
         "O(1)",
@@ -233,13 +233,9 @@ fn in_cluster_mode(session: &Session) -> Result<(), CommandError> {
     }
 }
 
-/// Accepts `ASKING`, `READONLY` and `READWRITE` as no-ops, because every node serves every key.
+/// `ASKING`, `READONLY` and `READWRITE` are no-ops, because every node serves every key. So is `CLUSTER SAVECONFIG`,
+/// because membership is saved on every change.
 fn accept(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    in_cluster_mode(session).map(|()| Reply::ok())
-}
-
-/// Does nothing, because membership is already saved on every change.
-fn save_config(_: &Call, session: &Session, _: &dyn Host) -> Answer {
     in_cluster_mode(session).map(|()| Reply::ok())
 }
 
@@ -396,25 +392,16 @@ fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
             ..
         } = node;
         let host = host_of(node, session);
-        let flags = [
-            (node.myself, "myself,"),
-            (true, "master"),
-            (!node.live, ",fail"),
-        ];
-        let flags: String = flags
-            .into_iter()
-            .filter(|(set, _)| *set)
-            .map(|(_, flag)| flag)
-            .collect();
-        let link = if node.live {
-            "connected"
+        let myself = if node.myself { "myself," } else { "" };
+        let (fail, link) = if node.live {
+            ("", "connected")
         } else {
-            "disconnected"
+            (",fail", "disconnected")
         };
         // Writing to a String cannot fail.
         let _ = write!(
             lines,
-            "{id} {host}:{port}@{peer_port} {flags} - 0 0 {} {link}",
+            "{id} {host}:{port}@{peer_port} {myself}master{fail} - 0 0 {} {link}",
             at + 1
         );
         for (first, last, _) in cluster.slots.iter().filter(|(.., owner)| *owner == at) {
@@ -478,10 +465,7 @@ fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         Reply::map([
             ("direction", Reply::bulk_static(direction)),
             ("node", Reply::bulk(node.id.clone())),
-            (
-                "create-time",
-                Reply::Int(node.started_ms.try_into().unwrap_or(i64::MAX)),
-            ),
+            ("create-time", int_reply(node.started_ms)),
             (
                 "events",
                 Reply::bulk_static(if direction == "to" { "rw" } else { "r" }),

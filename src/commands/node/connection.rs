@@ -7,7 +7,7 @@ use super::pubsub;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::base::version::redis_version;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::handling::{InMulti, InScript, Mark, Secrets};
 use crate::commands::core::host::Host;
@@ -199,7 +199,7 @@ fn greeting(session: &Session) -> Reply {
                 2
             }),
         ),
-        ("id", Reply::Int(session.id.try_into().unwrap_or(i64::MAX))),
+        ("id", int_reply(session.id)),
         (
             "mode",
             Reply::bulk_static(if session.mode == ClientMode::Cluster {

@@ -58,29 +58,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
         .flags(Flags::NODE_ADMIN)
 }
 
-/// Checks that the setting `option` (`no`, `local` or `yes`) allows this client to run `command`. Test suites match the error
-/// text to skip tests.
-fn check_allowed(
-    command: &str,
-    option: &'static str,
-    session: &Session,
-    host: &dyn Host,
-) -> Result<(), CommandError> {
-    let set = host.config_get(&[Bytes::from_static(option.as_bytes())]);
-    let is_local = || {
-        session.is_unix
-            || ["127.", "[::1]"]
-                .iter()
-                .any(|local| session.addr.starts_with(local))
-    };
-    match set.first().map(|(_, value)| value.as_str()) {
-        Some("yes") => Ok(()),
-        Some("local") if is_local() => Ok(()),
-        _ => Err(not_allowed(command, option)),
-    }
-}
-
-/// Returns Redis' error for a command that a setting disables.
+/// Returns Redis' error for a command that a setting disables. Test suites match the text to skip tests.
 pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
     format!(
         "ERR {command} command not allowed. If the {option} option is set to \"local\", you can run it from a local \
@@ -94,10 +72,16 @@ pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
 /// # Errors
 /// Returns Redis' error if `enable-debug-command` forbids the command.
 pub(crate) fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
-    if spec.has(Mark::Debugs) {
-        check_allowed("DEBUG", "enable-debug-command", session, host)
-    } else {
-        Ok(())
+    const OPTION: &str = "enable-debug-command";
+    if !spec.has(Mark::Debugs) {
+        return Ok(());
+    }
+    let set = host.config_get(&[Bytes::from_static(OPTION.as_bytes())]);
+    let is_loopback = session.addr.starts_with("127.") || session.addr.starts_with("[::1]");
+    match set.first().map(|(_, value)| value.as_str()) {
+        Some("yes") => Ok(()),
+        Some("local") if session.is_unix || is_loopback => Ok(()),
+        _ => Err(not_allowed("DEBUG", OPTION)),
     }
 }
 

@@ -33,122 +33,56 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::text(render(&facts, &asked)))
 }
 
-/// A section of the `INFO` reply.
-struct Section {
-    title: &'static str,
-    by_default: bool,
-    fill: fn(&Facts, &mut Lines),
-}
+/// A section of the `INFO` reply: its title, and the function that writes its fields.
+type Section = (&'static str, fn(&Facts, &mut Lines));
+
+/// The sections that `INFO` omits by default.
+const ON_REQUEST: [&str; 2] = ["Commandstats", "Latencystats"];
 
 const SECTIONS: [Section; 14] = [
-    Section {
-        title: "Server",
-        by_default: true,
-        fill: server,
-    },
-    Section {
-        title: "Clients",
-        by_default: true,
-        fill: clients,
-    },
-    Section {
-        title: "Memory",
-        by_default: true,
-        fill: memory,
-    },
-    Section {
-        title: "Persistence",
-        by_default: true,
-        fill: persistence,
-    },
-    Section {
-        title: "Stats",
-        by_default: true,
-        fill: stats,
-    },
-    Section {
-        title: "Replication",
-        by_default: true,
-        fill: replication,
-    },
-    Section {
-        title: "CPU",
-        by_default: true,
-        fill: cpu,
-    },
-    Section {
-        title: "Modules",
-        by_default: true,
-        fill: modules,
-    },
-    Section {
-        title: "Commandstats",
-        by_default: false,
-        fill: command_stats,
-    },
-    Section {
-        title: "Errorstats",
-        by_default: true,
-        fill: error_stats,
-    },
-    Section {
-        title: "Latencystats",
-        by_default: false,
-        fill: latency_stats,
-    },
-    Section {
-        title: "Cluster",
-        by_default: true,
-        fill: cluster,
-    },
-    Section {
-        title: "Keyspace",
-        by_default: true,
-        fill: keyspace,
-    },
-    Section {
-        title: "Redynamo",
-        by_default: true,
-        fill: own,
-    },
+    ("Server", server),
+    ("Clients", clients),
+    ("Memory", memory),
+    ("Persistence", persistence),
+    ("Stats", stats),
+    ("Replication", replication),
+    ("CPU", cpu),
+    ("Modules", modules),
+    ("Commandstats", command_stats),
+    ("Errorstats", error_stats),
+    ("Latencystats", latency_stats),
+    ("Cluster", cluster),
+    ("Keyspace", keyspace),
+    ("Redynamo", own),
 ];
 
-impl Section {
-    /// Returns whether the lower-case names in `asked` select this section. An empty list means `default`.
-    fn is_asked_for(&self, asked: &[String]) -> bool {
-        let name = self.title.to_ascii_lowercase();
-        (asked.is_empty() && self.by_default)
-            || asked.iter().any(|word| match word.as_str() {
-                "default" => self.by_default,
-                "all" | "everything" => true,
-                "module_list" => name == "modules",
-                word => word == name,
-            })
-    }
+/// Returns whether the lower-case names in `asked` select a section. An empty list means `default`.
+fn is_selected(title: &str, asked: &[String]) -> bool {
+    let name = title.to_ascii_lowercase();
+    let by_default = !ON_REQUEST.contains(&title);
+    (asked.is_empty() && by_default)
+        || asked.iter().any(|word| match word.as_str() {
+            "default" => by_default,
+            "all" | "everything" => true,
+            "module_list" => name == "modules",
+            word => word == name,
+        })
 }
 
 /// Shown only while `HOTKEYS` has results.
-const HOTKEYS: Section = Section {
-    title: "Hotkeys",
-    by_default: true,
-    fill: |facts, lines| {
-        lines.add(
-            "hotkeys-tracking-active",
-            u8::from(facts.hotkeys == Some(true)),
-        )
-    },
-};
+const HOTKEYS: Section = ("Hotkeys", |facts, lines| {
+    let is_active = facts.hotkeys == Some(true);
+    lines.add("hotkeys-tracking-active", u8::from(is_active));
+});
 
 /// Renders the sections named in `asked` (lower case), in Redis' order.
 pub(crate) fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
-    for section in SECTIONS
-        .iter()
-        .chain(facts.hotkeys.and(Some(&HOTKEYS)))
-        .filter(|section| section.is_asked_for(asked))
-    {
-        lines.begin(section.title);
-        (section.fill)(facts, &mut lines);
+    for (title, fill) in SECTIONS.into_iter().chain(facts.hotkeys.and(Some(HOTKEYS))) {
+        if is_selected(title, asked) {
+            lines.begin(title);
+            fill(facts, &mut lines);
+        }
     }
     lines.0
 }
@@ -294,20 +228,20 @@ fn memory(facts: &Facts, lines: &mut Lines) {
 
 fn fragmentation(facts: &Facts, lines: &mut Lines) {
     let memory = &facts.memory;
-    let mut pair = |name: &str, unit: &str, more: u64, less: u64| {
+    let mut pair = |name: &str, more: u64, less: u64| {
         lines.add(
             format_args!("{name}_ratio"),
             format_args!("{:.2}", ratio(more, less)),
         );
         lines.add(
-            format_args!("{name}_{unit}"),
+            format_args!("{name}_bytes"),
             i128::from(more).saturating_sub(i128::from(less)),
         );
     };
-    pair("allocator_frag", "bytes", memory.active, memory.used);
-    pair("allocator_rss", "bytes", memory.resident, memory.active);
-    pair("rss_overhead", "bytes", memory.rss, memory.resident);
-    pair("mem_fragmentation", "bytes", memory.rss, memory.used);
+    pair("allocator_frag", memory.active, memory.used);
+    pair("allocator_rss", memory.resident, memory.active);
+    pair("rss_overhead", memory.rss, memory.resident);
+    pair("mem_fragmentation", memory.rss, memory.used);
 }
 
 /// Reports the write-ahead log as Redis' append-only file, and disk syncs as Redis' saves.
@@ -399,13 +333,11 @@ fn stats(facts: &Facts, lines: &mut Lines) {
         "slave_expires_tracked_keys",
         "active_defrag_hits",
         "active_defrag_misses",
-    ]);
-    lines.zeros(&[
         "active_defrag_key_hits",
         "active_defrag_key_misses",
         "total_active_defrag_time",
+        "current_active_defrag_time",
     ]);
-    lines.zeros(&["current_active_defrag_time"]);
     lines.add("tracking_total_keys", stats.tracking.keys);
     lines.add("tracking_total_items", stats.tracking.items);
     lines.add("tracking_total_prefixes", stats.tracking.prefixes);
@@ -417,8 +349,9 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.zeros(&[
         "io_threaded_reads_processed",
         "io_threaded_writes_processed",
+        "reply_buffer_shrinks",
+        "reply_buffer_expands",
     ]);
-    lines.zeros(&["reply_buffer_shrinks", "reply_buffer_expands"]);
     for (field, reason) in [
         ("auth", "auth"),
         ("cmd", "command"),

@@ -87,11 +87,7 @@ fn history(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn reset(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(Reply::Int(
-        host.reset_latency_events(call.cursor(2).rest())
-            .try_into()
-            .unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(host.reset_latency_events(call.cursor(2).rest())))
 }
 
 fn named(name: &[u8], host: &dyn Host) -> Option<LatencyEvent> {

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::info::ratio;
 use crate::causality::Cell;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::facts::MemoryFacts;
 use crate::commands::core::host::Host;
@@ -67,9 +67,7 @@ fn usage(call: &Call, view: &mut View) -> Answer {
     if !view.exists(key)? {
         return Ok(Reply::Nil);
     }
-    Ok(Reply::Int(
-        stored_bytes(key, view)?.try_into().unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(stored_bytes(key, view)?))
 }
 
 /// Bytes of a key's rows and pages. Those of a large collection are estimated from its first rows.
@@ -133,29 +131,26 @@ fn stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 /// Builds the `MEMORY STATS` fields. Those that apply only to Redis are 0.
 fn memory_stats(memory: &MemoryFacts, keys: u64) -> Vec<(&'static str, Reply)> {
-    let int = |value: u64| Reply::Int(value.try_into().unwrap_or(i64::MAX));
-    let difference =
-        |more: u64, less: u64| Reply::Int(more.cast_signed().saturating_sub(less.cast_signed()));
     let overhead = memory.used.saturating_sub(memory.dataset);
     let beyond_start = memory.used.saturating_sub(memory.startup);
-    vec![
-        ("peak.allocated", int(memory.peak)),
-        ("total.allocated", int(memory.used)),
-        ("startup.allocated", int(memory.startup)),
+    let mut fields = vec![
+        ("peak.allocated", int_reply(memory.peak)),
+        ("total.allocated", int_reply(memory.used)),
+        ("startup.allocated", int_reply(memory.startup)),
         ("replication.backlog", Reply::Int(0)),
         ("clients.slaves", Reply::Int(0)),
-        ("clients.normal", int(memory.clients)),
+        ("clients.normal", int_reply(memory.clients)),
         ("cluster.links", Reply::Int(0)),
         ("aof.buffer", Reply::Int(0)),
         ("lua.caches", Reply::Int(0)),
         ("functions.caches", Reply::Int(0)),
-        ("overhead.total", int(overhead)),
-        ("keys.count", int(keys)),
+        ("overhead.total", int_reply(overhead)),
+        ("keys.count", int_reply(keys)),
         (
             "keys.bytes-per-key",
-            int(beyond_start.checked_div(keys).unwrap_or(0)),
+            int_reply(beyond_start.checked_div(keys).unwrap_or(0)),
         ),
-        ("dataset.bytes", int(memory.dataset)),
+        ("dataset.bytes", int_reply(memory.dataset)),
         (
             "dataset.percentage",
             Reply::Double(ratio(memory.dataset, beyond_start) * 100.0),
@@ -164,39 +159,31 @@ fn memory_stats(memory: &MemoryFacts, keys: u64) -> Vec<(&'static str, Reply)> {
             "peak.percentage",
             Reply::Double(ratio(memory.used, memory.peak) * 100.0),
         ),
-        ("allocator.allocated", int(memory.used)),
-        ("allocator.active", int(memory.active)),
-        ("allocator.resident", int(memory.resident)),
-        (
-            "allocator-fragmentation.ratio",
-            Reply::Double(ratio(memory.active, memory.used)),
-        ),
-        (
-            "allocator-fragmentation.bytes",
-            difference(memory.active, memory.used),
-        ),
-        (
-            "allocator-rss.ratio",
-            Reply::Double(ratio(memory.resident, memory.active)),
-        ),
-        (
-            "allocator-rss.bytes",
-            difference(memory.resident, memory.active),
-        ),
-        (
-            "rss-overhead.ratio",
-            Reply::Double(ratio(memory.rss, memory.resident)),
-        ),
-        (
-            "rss-overhead.bytes",
-            difference(memory.rss, memory.resident),
-        ),
-        (
-            "fragmentation",
-            Reply::Double(ratio(memory.rss, memory.used)),
-        ),
-        ("fragmentation.bytes", difference(memory.rss, memory.used)),
-    ]
+        ("allocator.allocated", int_reply(memory.used)),
+        ("allocator.active", int_reply(memory.active)),
+        ("allocator.resident", int_reply(memory.resident)),
+    ];
+    let mut compare = |ratio_name, bytes_name, more: u64, less: u64| {
+        let difference = more.cast_signed().saturating_sub(less.cast_signed());
+        fields.push((ratio_name, Reply::Double(ratio(more, less))));
+        fields.push((bytes_name, Reply::Int(difference)));
+    };
+    let (used, active, resident, rss) = (memory.used, memory.active, memory.resident, memory.rss);
+    compare(
+        "allocator-fragmentation.ratio",
+        "allocator-fragmentation.bytes",
+        active,
+        used,
+    );
+    compare(
+        "allocator-rss.ratio",
+        "allocator-rss.bytes",
+        resident,
+        active,
+    );
+    compare("rss-overhead.ratio", "rss-overhead.bytes", rss, resident);
+    compare("fragmentation", "fragmentation.bytes", rss, used);
+    fields
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::call::{Call, int_reply};
+use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 pub(crate) use crate::commands::core::requests::Listening;
@@ -28,7 +28,7 @@ pub static TABLE: &[Spec] = &[
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
     ),
-    Spec::new("PUBLISH", "channel message", Group::PubSub, Handler::Node(publish))
+    Spec::new("PUBLISH", "channel message", Group::PubSub, Handler::Node(|c, s, h| send(c, s, h, false)))
         .doc(
             "Sends a message to the subscribers of a channel, on all nodes; returns their number.",
             "2.0.0",
@@ -47,7 +47,7 @@ pub static TABLE: &[Spec] = &[
         "O(N+M) where N is the number of patterns the client is already subscribed and M is the number of total \
          patterns subscribed in the system (by any client).",
     ),
-    Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Handler::Node(publish_shard))
+    Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Handler::Node(|c, s, h| send(c, s, h, true)))
         .doc(
             "Sends a message to the subscribers of a shard channel, on all nodes; returns their number.",
             "7.0.0",
@@ -87,7 +87,7 @@ pub static TABLE: &[Spec] = &[
 ];
 
 static SUBCOMMANDS: &[Spec] = &[
-    sub("CHANNELS", "[pattern]", channels).doc(
+    sub("CHANNELS", "[pattern]", |call, _| listed(call, false)).doc(
         "Lists channels that have subscribers, on any node.",
         "2.8.0",
         "O(N) where N is the number of active channels, and assuming constant time pattern matching (relatively short \
@@ -99,18 +99,18 @@ static SUBCOMMANDS: &[Spec] = &[
         "2.8.0",
         "O(1)",
     ),
-    sub("NUMSUB", "[channel [channel ...]]", numbers).doc(
+    sub("NUMSUB", "[channel [channel ...]]", |call, _| numbers(call, false)).doc(
         "Counts the subscribers of channels, on all nodes.",
         "2.8.0",
         "O(N) for the NUMSUB subcommand, where N is the number of requested channels",
     ),
-    sub("SHARDCHANNELS", "[pattern]", shard_channels).doc(
+    sub("SHARDCHANNELS", "[pattern]", |call, _| listed(call, true)).doc(
         "Lists shard channels that have subscribers, on any node.",
         "7.0.0",
         "O(N) where N is the number of active shard channels, and assuming constant time pattern matching (relatively \
          short shard channels).",
     ),
-    sub("SHARDNUMSUB", "[shardchannel [shardchannel ...]]", shard_numbers).doc(
+    sub("SHARDNUMSUB", "[shardchannel [shardchannel ...]]", |call, _| numbers(call, true)).doc(
         "Counts the subscribers of shard channels, on all nodes.",
         "7.0.0",
         "O(N) for the SHARDNUMSUB subcommand, where N is the number of requested shard channels",
@@ -150,9 +150,11 @@ impl Listening {
             Listening::Numbers { channels, .. } => {
                 let mut sums = vec![0i64; channels.len()];
                 for numbers in answers {
-                    sums.iter_mut()
-                        .zip(numbers)
-                        .for_each(|(sum, number)| *sum = sum.saturating_add(int_of(&number)));
+                    for (sum, number) in sums.iter_mut().zip(numbers) {
+                        if let Reply::Int(number) = number {
+                            *sum = sum.saturating_add(number);
+                        }
+                    }
                 }
                 let pairs = channels.iter().zip(sums);
                 Reply::array(
@@ -162,36 +164,17 @@ impl Listening {
             Listening::Channels { .. } => {
                 Reply::array(united(answers).into_iter().map(Reply::Bulk))
             }
-            Listening::Patterns => Reply::Int(united(answers).len().try_into().unwrap_or(i64::MAX)),
+            Listening::Patterns => int_reply(united(answers).len()),
         }
     }
 }
 
 fn united(answers: impl Iterator<Item = Vec<Reply>>) -> std::collections::BTreeSet<Bytes> {
-    let name = |reply| {
-        if let Reply::Bulk(name) = reply {
-            Some(name)
-        } else {
-            None
-        }
+    let name = |reply| match reply {
+        Reply::Bulk(name) => Some(name),
+        _ => None,
     };
     answers.flatten().filter_map(name).collect()
-}
-
-fn int_of(reply: &Reply) -> i64 {
-    if let Reply::Int(number) = reply {
-        *number
-    } else {
-        0
-    }
-}
-
-fn publish(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    send(call, session, host, false)
-}
-
-fn publish_shard(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    send(call, session, host, true)
 }
 
 fn send(call: &Call, session: &Session, host: &dyn Host, shard: bool) -> Answer {
@@ -205,7 +188,7 @@ fn send(call: &Call, session: &Session, host: &dyn Host, shard: bool) -> Answer 
         ClientMode::Cluster => 0,
     };
     let receivers = host.publish(news).saturating_add(elsewhere);
-    Ok(Reply::Int(receivers.try_into().unwrap_or(i64::MAX)))
+    Ok(int_reply(receivers))
 }
 
 fn subscribe_channels(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
@@ -307,38 +290,18 @@ pub(super) fn leave(session: &mut Session, host: &dyn Host) -> Vec<Reply> {
     host.messages(session.id)
 }
 
-fn channels(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    listed(call, false)
-}
-
-fn shard_channels(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    listed(call, true)
-}
-
 fn listed(call: &Call, shard: bool) -> Result<ClusterCall, CommandError> {
-    match call.args {
-        [_, _] => Ok(ClusterCall::Listening(Listening::Channels {
-            shard,
-            pattern: None,
-        })),
-        [_, _, pattern] => Ok(ClusterCall::Listening(Listening::Channels {
-            shard,
-            pattern: Some(pattern.clone()),
-        })),
-        _ => Err(crate::commands::core::errors::misused(call)),
+    if call.args.len() > 3 {
+        return Err(misused(call));
     }
+    let pattern = call.args.get(2).cloned();
+    let query = Listening::Channels { shard, pattern };
+    Ok(ClusterCall::Listening(query))
 }
 
-fn numbers(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
+fn numbers(call: &Call, shard: bool) -> Result<ClusterCall, CommandError> {
     Ok(ClusterCall::Listening(Listening::Numbers {
-        shard: false,
-        channels: call.args[2..].to_vec(),
-    }))
-}
-
-fn shard_numbers(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Listening(Listening::Numbers {
-        shard: true,
+        shard,
         channels: call.args[2..].to_vec(),
     }))
 }

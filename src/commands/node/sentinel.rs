@@ -141,31 +141,19 @@ fn describe_master(facts: &SentinelFacts, name: Bytes) -> Answer {
 fn replicas(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     let facts = host.sentinel(session);
     let master = master_of(&facts)?;
-    Ok(Reply::array(
-        facts
-            .nodes
-            .iter()
-            .filter(|node| !node.is_master)
-            .map(|node| {
-                let more = [
-                    ("role-reported", "slave".into()),
-                    (
-                        "master-link-status",
-                        if node.is_up { "ok" } else { "err" }.into(),
-                    ),
-                    ("master-host", master.host.clone()),
-                    ("master-port", master.port.to_string()),
-                    ("slave-priority", "100".into()),
-                ];
-                describe(
-                    node,
-                    format!("{}:{}", node.host, node.port).into(),
-                    node.port,
-                    "slave",
-                    more,
-                )
-            }),
-    ))
+    let others = facts.nodes.iter().filter(|node| !node.is_master);
+    Ok(Reply::array(others.map(|node| {
+        let link = if node.is_up { "ok" } else { "err" };
+        let more = [
+            ("role-reported", "slave".into()),
+            ("master-link-status", link.into()),
+            ("master-host", master.host.clone()),
+            ("master-port", master.port.to_string()),
+            ("slave-priority", "100".into()),
+        ];
+        let name = format!("{}:{}", node.host, node.port);
+        describe(node, name.into(), node.port, "slave", more)
+    })))
 }
 
 fn sentinels(_: &Call, session: &Session, host: &dyn Host) -> Answer {

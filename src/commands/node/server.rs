@@ -9,7 +9,7 @@ use super::acl;
 use super::info::{self, OWN_VERSION};
 use super::{command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
 use crate::base::version::redis_version;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
@@ -194,13 +194,7 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn last_save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(Reply::Int(
-        host.facts()
-            .persistence
-            .last_sync_s
-            .try_into()
-            .unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(host.facts().persistence.last_sync_s))
 }
 
 fn save(_: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -1,7 +1,7 @@
 //! `SLOWLOG`: this node's log of slow commands.
 
 use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, misused};
 use crate::commands::core::facts::SlowEntry;
 use crate::commands::core::host::Host;
@@ -60,11 +60,10 @@ fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn entry(entry: SlowEntry) -> Reply {
-    let int = |value: u64| Reply::Int(value.try_into().unwrap_or(i64::MAX));
     Reply::array([
-        int(entry.id),
-        int(entry.at_s),
-        int(entry.took_us),
+        int_reply(entry.id),
+        int_reply(entry.at_s),
+        int_reply(entry.took_us),
         Reply::array(entry.args.into_iter().map(Reply::Bulk)),
         Reply::bulk(entry.addr),
         Reply::Bulk(entry.name),
@@ -72,9 +71,7 @@ fn entry(entry: SlowEntry) -> Reply {
 }
 
 fn len(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(Reply::Int(
-        host.slow_commands_len().try_into().unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(host.slow_commands_len()))
 }
 
 fn reset(_: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::members_from;
 use crate::base::kind::Kind;
-use crate::causality::expiry::Deadline;
 pub(crate) use crate::commands::core::across::Operation;
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, above_zero};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{member_of, piece};
-use crate::model::key_reader::HeldKind;
-use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
+use crate::commands::elements::{member_of, piece, put_persistent};
+use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
@@ -54,12 +52,7 @@ pub(super) fn sdiffstore(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
-    let elements = combine(
-        draft,
-        call.args.get(2..).unwrap_or_default(),
-        operation,
-        u64::MAX,
-    )?;
+    let elements = combine(draft, call.cursor(2).rest(), operation, u64::MAX)?;
     let names = elements.into_iter().map(|element| element.name);
     Ok(Reply::Int(replace(draft, call.arg(1), names)?))
 }
@@ -71,30 +64,19 @@ pub(crate) fn replace(
     names: impl Iterator<Item = Bytes>,
 ) -> Result<i64, Fault> {
     draft.remove(key)?;
-    let (mut count, mut begun) = (0, false);
+    let mut count = 0;
     for name in names {
-        if !begun {
+        if count == 0 {
             draft.begin(key, Kind::Set)?;
-            begun = true;
         }
-        draft.put_element(
-            key,
-            Kind::Set,
-            &name,
-            Bytes::new(),
-            Ttl::Set(Deadline::Never),
-        )?;
+        put_persistent(draft, key, Kind::Set, &name, Bytes::new())?;
         count += 1;
     }
     Ok(count)
 }
 
 pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
-    let count = int(call.arg(1))
-        .ok()
-        .and_then(|count| usize::try_from(count).ok())
-        .filter(|count| *count > 0);
-    let count = count.ok_or("ERR numkeys should be greater than 0")?;
+    let count: usize = above_zero(call.arg(1)).ok_or("ERR numkeys should be greater than 0")?;
     if count > call.args.len() - 2 {
         return Err("ERR Number of keys can't be greater than number of args".into());
     }
@@ -153,7 +135,7 @@ fn among(
     };
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
-        let (elements, next) = members_from(reader, first, *held, &at)?;
+        let (elements, next) = reader.page(first, *held, Span::new(&at, None), PAGE)?;
         from = next;
         for element in elements {
             if found.len() as u64 >= most {

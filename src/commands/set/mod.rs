@@ -1,7 +1,7 @@
 //! Set commands. Each member is a row. An addition survives a concurrent removal, which deletes only the versions that it has
 //! seen.
 //!
-//! Sets in one partition are read at a single point in time. The fallback across partitions reads each set separately, and then
+//! All sets of a command are read at a single point in time. The fallback across partitions reads each set separately, and then
 //! writes the result at one coordinator.
 
 mod algebra;
@@ -11,16 +11,17 @@ use smallvec::smallvec;
 
 use super::core::across::KeyByKey;
 use super::core::call::Call;
-use super::core::errors::{Answer, SYNTAX};
+use super::core::errors::Answer;
 use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
-use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan};
+use super::elements::{
+    Draw, all, cardinality, draw, member_of, name_of, positive, put_persistent, random_members,
+    remove_named, scan,
+};
 use crate::base::kind::Kind;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::int_reply;
-use crate::model::key_reader::{HeldKind, PAGE, Span};
-use crate::model::{Became, Draft, Element, Fault, KeyReader, Ttl, View};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Became, Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub(crate) use algebra::{Operation, combine};
@@ -36,15 +37,17 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RW", "insert"]])
         .events(Events::Edits("sadd"))
         .mark(Mark::MayAddNothing),
-    write("SREM", "key member [member ...]", srem)
-        .doc(
-            "Removes members from a set.",
-            "1.0.0",
-            "O(N), N the number of members removed",
-        )
-        .flags(Flags::FAST)
-        .access(&[&["RW", "delete"]])
-        .events(Events::Edits("srem")),
+    write("SREM", "key member [member ...]", |c, d| {
+        remove_named(c, d, Kind::Set)
+    })
+    .doc(
+        "Removes members from a set.",
+        "1.0.0",
+        "O(N), N the number of members removed",
+    )
+    .flags(Flags::FAST)
+    .access(&[&["RW", "delete"]])
+    .events(Events::Edits("srem")),
     write("SMOVE", "source destination member", smove)
         .doc("Moves a member from one set to another.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
@@ -75,7 +78,7 @@ pub const TABLE: &[Spec] = &[
         )
         .flags(Flags::FAST)
         .access(&[&["RO", "access"]]),
-    read("SCARD", "key", scard)
+    read("SCARD", "key", |c, v| cardinality(c, v, Kind::Set))
         .doc("Returns the number of members of a set.", "1.0.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
@@ -196,39 +199,17 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 
 /// Adds a member and returns whether it is new. An existing member is rewritten, so that it survives a concurrent removal.
 pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
-    draft.put_element(
-        key,
-        Kind::Set,
-        &name_of(member),
-        Bytes::new(),
-        Ttl::Set(Deadline::Never),
-    )
+    put_persistent(draft, key, Kind::Set, &name_of(member), Bytes::new())
 }
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     draft.begin(key, Kind::Set)?;
-    count(call.args.get(2..).unwrap_or_default(), |member| {
-        add(draft, key, member)
-    })
-}
-
-fn srem(call: &Call, draft: &mut Draft) -> Answer {
-    let key = call.arg(1);
-    if draft.open(key, Kind::Set)?.is_none() {
-        return Ok(Reply::Int(0));
+    let mut added = 0;
+    for member in call.cursor(2).rest() {
+        added += i64::from(add(draft, key, member)?);
     }
-    count(call.args.get(2..).unwrap_or_default(), |member| {
-        draft.remove_element(key, Kind::Set, &name_of(member))
-    })
-}
-
-fn count(members: &[Bytes], mut counts: impl FnMut(&[u8]) -> Result<bool, Fault>) -> Answer {
-    let mut sum = 0;
-    for member in members {
-        sum += i64::from(counts(member)?);
-    }
-    Ok(Reply::Int(sum))
+    Ok(Reply::Int(added))
 }
 
 fn smove(call: &Call, draft: &mut Draft) -> Answer {
@@ -250,17 +231,11 @@ fn smove(call: &Call, draft: &mut Draft) -> Answer {
 
 fn spop(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    if call.args.len() > 3 {
-        return Err(SYNTAX.into());
-    }
+    call.cursor(3).finish()?;
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
     let held = draft.open(key, Kind::Set)?;
     let Some(held) = held else {
-        return Ok(if count.is_some() {
-            Reply::Set(Vec::new())
-        } else {
-            Reply::Nil
-        });
+        return Ok(count.map_or(Reply::Nil, |_| Reply::Set(Vec::new())));
     };
     let popped = draw(draft, key, held, Draw::Different(count.unwrap_or(1)))?;
     for element in &popped {
@@ -299,11 +274,6 @@ fn has(view: &mut View, key: &[u8], held: Option<HeldKind>, member: &[u8]) -> An
     ))
 }
 
-fn scard(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Set)?;
-    Ok(int_reply(held.map_or(0, |held| held.count)))
-}
-
 fn smembers(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Set)?;
     all(view, call.arg(1), held, ReplyShape::Set, |element, _| {
@@ -312,43 +282,14 @@ fn smembers(call: &Call, view: &mut View) -> Answer {
 }
 
 fn srandmember(call: &Call, view: &mut View) -> Answer {
-    let key = call.arg(1);
-    if call.args.len() > 3 {
-        return Err(SYNTAX.into());
-    }
-    let count = call.args.get(2).map(|arg| drawn(arg)).transpose()?;
-    let held = view.open(key, Kind::Set)?;
-    let Some(held) = held else {
-        return Ok(if count.is_some() {
-            Reply::Array(Vec::new())
-        } else {
-            Reply::Nil
-        });
-    };
-    let members = draw(view, key, held, count.unwrap_or(Draw::Different(1)))?;
-    let mut members = members
-        .iter()
-        .map(|element| Reply::Bulk(member_of(element)));
-    Ok(match count {
-        Some(_) => Reply::Array(members.collect()),
-        None => members.next().unwrap_or(Reply::Nil),
-    })
+    call.cursor(3).finish()?;
+    random_members(call, view, Kind::Set, "", |_, _| Reply::Nil)
 }
 
 fn sscan(call: &Call, view: &mut View) -> Answer {
     scan(call, view, Kind::Set, |element: &Element, _, _| {
         vec![Reply::Bulk(member_of(element))]
     })
-}
-
-/// Returns one page of members in row order, starting at `from`.
-fn members_from(
-    reader: &mut impl KeyReader,
-    key: &[u8],
-    held: HeldKind,
-    from: &[u8],
-) -> Result<(Vec<Element>, Option<Bytes>), Fault> {
-    reader.page(key, held, Span { from, to: None }, PAGE)
 }
 
 fn move_events(_: &Call, became: &Became, _: u64) -> EventNames {

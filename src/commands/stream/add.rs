@@ -13,6 +13,7 @@ use super::opened::{Opened, Way};
 use super::producers::{Producers, automatic_name};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::commands::elements::break_if;
 use crate::model::key_reader::PAGE;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
@@ -364,11 +365,7 @@ fn trim_singly(
         let (mut page, wanted) = (Vec::new(), (most - removed).min(PAGE as u64));
         stream.walk(draft, (from, until), Way::Up, wanted, |id, _| {
             page.push(id);
-            if page.len() as u64 == wanted {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
+            break_if(page.len() as u64 == wanted)
         })?;
         next = page.last().and_then(|id| id.next());
         for id in page {

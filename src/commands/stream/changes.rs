@@ -30,20 +30,12 @@ pub(in crate::commands) fn stream_changes(
     let log_row = RowKey::element(&view.head_row(key), Tag::STREAM_SIDE, LOG);
     let cell = view.row(&log_row)?;
     let former_cell = former.get(&log_row).unwrap_or(&cell).clone();
-    let (before, had_parted) = log_of(
-        &Element {
-            name: Bytes::new(),
-            cell: former_cell,
-        },
-        view.now(),
-    )?;
-    let (after, has_parted) = log_of(
-        &Element {
-            name: Bytes::new(),
-            cell,
-        },
-        view.now(),
-    )?;
+    let log_in = |cell| {
+        let name = Bytes::new();
+        log_of(&Element { name, cell }, view.now())
+    };
+    let (before, had_parted) = log_in(former_cell)?;
+    let (after, has_parted) = log_in(cell)?;
     // Redis rejects stream counters that decrease or contradict the entries. Both can happen while a repair delivers rows one by
     // one.
     let goes_on =

@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use super::group::ConsumerGroup;
 use super::id::Id;
+use super::ids;
 use super::opened::Opened;
-use super::{ids, signed};
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, above_zero, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
@@ -36,9 +35,7 @@ impl ReferencePolicy {
             ("DELREF", Self::DelRef),
             ("ACKED", Self::Acked),
         ];
-        all.into_iter()
-            .find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()))
-            .map(|(_, policy)| policy)
+        keyword(word, &all)
     }
 }
 
@@ -95,7 +92,7 @@ pub(super) fn xdel(call: &Call, draft: &mut Draft) -> Answer {
     };
     let (before, ids) = (stream.len, call.cursor(2).rest());
     delete(draft, &mut stream, ids, ReferencePolicy::KeepRef, None)?;
-    Ok(Reply::Int(signed(before - stream.len)))
+    Ok(int_reply(before - stream.len))
 }
 
 pub(super) fn xdelex(call: &Call, draft: &mut Draft) -> Answer {
@@ -123,10 +120,8 @@ fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandErr
     let (mut policy, mut ids) = (None, None);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"IDS") {
-            let count = parse_i64(rest.expect()?).and_then(|count| usize::try_from(count).ok());
-            let count = count
-                .filter(|count| *count > 0)
-                .ok_or("ERR Number of IDs must be a positive integer")?;
+            let count =
+                above_zero(rest.expect()?).ok_or("ERR Number of IDs must be a positive integer")?;
             ids = Some(
                 rest.next_args(count)
                     .ok_or("ERR The `numids` parameter must match the number of arguments")?,

@@ -320,6 +320,14 @@ impl PendingEntry {
     /// The maximum delivery count.
     pub(crate) const MOST_TIMES: u64 = i64::MAX as u64;
 
+    pub(crate) fn owned_by(consumer: &Bytes, delivered: u64, times: u64) -> Self {
+        PendingEntry {
+            consumer: Some(consumer.clone()),
+            delivered,
+            times,
+        }
+    }
+
     /// Increments a delivery count, saturating at the maximum.
     pub(crate) fn once_more(times: u64) -> u64 {
         times.saturating_add(1).min(Self::MOST_TIMES)

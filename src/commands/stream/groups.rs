@@ -3,9 +3,9 @@
 use super::group::{Consumer, ConsumerGroup};
 use super::id::Id;
 use super::log::Log;
+use super::no_such_group;
 use super::opened::Opened;
-use super::{no_such_group, signed};
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::model::Draft;
 use crate::resp::Reply;
@@ -130,9 +130,7 @@ pub(super) fn delete_consumer(call: &Call, draft: &mut Draft) -> Answer {
     if stream.consumer(draft, &group, name)?.is_none() {
         return Ok(Reply::Int(0));
     }
-    Ok(Reply::Int(signed(
-        stream.remove_consumer(draft, &group, name)?,
-    )))
+    Ok(int_reply(stream.remove_consumer(draft, &group, name)?))
 }
 
 /// Opens a stream and its consumer group, failing if either is missing.

@@ -6,7 +6,7 @@ use super::opened::{Opened, PendingPages, Way};
 use super::producers::Producers;
 use super::{entries, no_such_group, signed};
 use crate::base::version;
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
 use crate::model::{Fault, View};
 use crate::resp::Reply;
@@ -31,7 +31,7 @@ pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
         let pending = stream.count_owned(view, &group, &name)?;
         shown.push(Reply::map([
             ("name", Reply::Bulk(name)),
-            ("pending", Reply::Int(signed(pending))),
+            ("pending", int_reply(pending)),
             ("idle", Reply::Int((now - signed(consumer.seen)).max(0))),
             (
                 "inactive",
@@ -51,8 +51,8 @@ pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
         let [read, lag] = progress(&stream, &group);
         shown.push(Reply::map([
             ("name", Reply::Bulk(group.name)),
-            ("consumers", Reply::Int(signed(count))),
-            ("pending", Reply::Int(signed(pending))),
+            ("consumers", int_reply(count)),
+            ("pending", int_reply(pending)),
             ("last-delivered-id", group.last.reply()),
             ("entries-read", read),
             ("lag", lag),
@@ -102,12 +102,12 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
 fn itself(view: &mut View, stream: &Opened) -> Result<Vec<(&'static str, Reply)>, Fault> {
     let (log, blocks) = (&stream.log, stream.len.div_ceil(BLOCK));
     let mut fields = vec![
-        ("length", Reply::Int(signed(stream.len))),
-        ("radix-tree-keys", Reply::Int(signed(blocks))),
-        ("radix-tree-nodes", Reply::Int(signed(blocks + 1))),
+        ("length", int_reply(stream.len)),
+        ("radix-tree-keys", int_reply(blocks)),
+        ("radix-tree-nodes", int_reply(blocks + 1)),
         ("last-generated-id", log.last.reply()),
         ("max-deleted-entry-id", log.deleted.reply()),
-        ("entries-added", Reply::Int(signed(log.added))),
+        ("entries-added", int_reply(log.added)),
         ("recorded-first-entry-id", log.first.reply()),
     ];
     if !version::is_7_2() {
@@ -121,7 +121,7 @@ fn itself(view: &mut View, stream: &Opened) -> Result<Vec<(&'static str, Reply)>
             ("iids-added", producers.totals.added),
             ("iids-duplicates", producers.totals.duplicates),
         ];
-        fields.extend(counts.map(|(name, count)| (name, Reply::Int(signed(count)))));
+        fields.extend(counts.map(|(name, count)| (name, int_reply(count))));
     }
     Ok(fields)
 }
@@ -134,7 +134,7 @@ fn ends(view: &mut View, stream: &Opened) -> Result<[(&'static str, Reply); 3], 
     };
     let (first, last) = (end(Way::Up)?, end(Way::Down)?);
     Ok([
-        ("groups", Reply::Int(signed(groups))),
+        ("groups", int_reply(groups)),
         ("first-entry", first),
         ("last-entry", last),
     ])
@@ -148,9 +148,9 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
         let owned = stream.count_owned(view, group, &consumer)?;
         consumers.push(Reply::map([
             ("name", Reply::Bulk(consumer)),
-            ("seen-time", Reply::Int(signed(known.seen))),
+            ("seen-time", int_reply(known.seen)),
             ("active-time", Reply::Int(known.active.map_or(-1, signed))),
-            ("pel-count", Reply::Int(signed(owned))),
+            ("pel-count", int_reply(owned)),
             ("pending", own),
         ]));
     }
@@ -160,15 +160,12 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
         ("last-delivered-id", group.last.reply()),
         ("entries-read", read),
         ("lag", lag),
-        (
-            "pel-count",
-            Reply::Int(signed(stream.count_pending(view, group)?)),
-        ),
+        ("pel-count", int_reply(stream.count_pending(view, group)?)),
     ];
     if !version::is_7_2() {
         fields.push((
             "nacked-count",
-            Reply::Int(signed(stream.count_released(view, group)?)),
+            int_reply(stream.count_released(view, group)?),
         ));
     }
     fields.extend([("pending", pending), ("consumers", Reply::Array(consumers))]);
@@ -195,7 +192,7 @@ fn pending_of(
             let owner = Some(Reply::Bulk(pending.consumer.unwrap_or_default()))
                 .filter(|_| consumer.is_none());
             let [delivered, times] =
-                [pending.delivered, pending.times].map(|number| Reply::Int(signed(number)));
+                [pending.delivered, pending.times].map(|number| int_reply(number));
             shown.push(Reply::array(
                 [id.reply()]
                     .into_iter()

@@ -17,8 +17,6 @@ mod pending;
 mod producers;
 mod read;
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use smallvec::smallvec;
 
@@ -30,7 +28,7 @@ use super::core::notify::{EventNames, Events};
 use super::core::outcome::Obstacle;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
-use super::elements::READ_AT_ONCE;
+use super::elements::{READ_AT_ONCE, break_if};
 use super::help::spec as help;
 use crate::base::kind::{Kind, Tag};
 use crate::model::{Became, Draft, Fault, RowKey, View};
@@ -470,11 +468,7 @@ fn entries(
     stream.walk(view, span, way, count, |id, entry| {
         found.extend(shown(id, entry, now));
         left -= 1;
-        if left == 0 {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
+        break_if(left == 0)
     })?;
     Ok(found)
 }

@@ -15,6 +15,7 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
 use crate::base::stream_settings::IdempotencyWindow;
+use crate::commands::elements::break_if;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
 use crate::resp::Reply;
@@ -46,6 +47,15 @@ pub(crate) type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send
 type Sides<T> = SmallVec<[(ActorId, T); 1]>;
 
 impl<'k> Opened<'k> {
+    fn new(key: &'k [u8], held: HeldKind) -> Self {
+        Opened {
+            key,
+            held,
+            log: Log::default(),
+            len: held.count,
+        }
+    }
+
     /// Opens a stream to be read.
     ///
     /// # Errors
@@ -54,12 +64,7 @@ impl<'k> Opened<'k> {
         let Some(held) = reader.open(key, Kind::Stream)? else {
             return Ok(None);
         };
-        let mut stream = Opened {
-            key,
-            held,
-            log: Log::default(),
-            len: held.count,
-        };
+        let mut stream = Opened::new(key, held);
         stream.log = Log::join(&stream.logs(reader)?).0;
         Ok(Some(stream))
     }
@@ -70,12 +75,7 @@ impl<'k> Opened<'k> {
         let Some(held) = draft.open(key, Kind::Stream)? else {
             return Ok(None);
         };
-        let mut stream = Opened {
-            key,
-            held,
-            log: Log::default(),
-            len: held.count,
-        };
+        let mut stream = Opened::new(key, held);
         let (log, parted) = Log::join(&stream.logs(draft)?);
         stream.log = log;
         if let Some(parted) = parted {
@@ -95,12 +95,7 @@ impl<'k> Opened<'k> {
             count: 0,
             hidden_until: None,
         };
-        let stream = Opened {
-            key,
-            held,
-            log: Log::default(),
-            len: 0,
-        };
+        let stream = Opened::new(key, held);
         let window = draft.stream_settings().window;
         if window != IdempotencyWindow::default() {
             stream.put_window(draft, window)?;
@@ -115,12 +110,50 @@ impl<'k> Opened<'k> {
         window: IdempotencyWindow,
     ) -> Result<(), Fault> {
         if window == IdempotencyWindow::default() {
-            return draft.remove_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW]);
+            return self.remove_side(draft, &[WINDOW_ROW]);
         }
         let mut data = Vec::new();
         put_varint(&mut data, window.seconds);
         put_varint(&mut data, window.size);
-        draft.put_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW], data.into())
+        self.put_side(draft, &[WINDOW_ROW], data)
+    }
+
+    /// Writes a row that is not an entry.
+    pub(super) fn put_side(
+        &self,
+        draft: &mut Draft,
+        row: &[u8],
+        data: Vec<u8>,
+    ) -> Result<(), Fault> {
+        draft.put_beside(self.key, Tag::STREAM_SIDE, row, data.into())
+    }
+
+    pub(super) fn remove_side(&self, draft: &mut Draft, row: &[u8]) -> Result<(), Fault> {
+        draft.remove_beside(self.key, Tag::STREAM_SIDE, row)
+    }
+
+    /// Calls `each` for all rows that are not entries and whose names have `prefix`, passing the rest of the name.
+    pub(super) fn each_side(
+        &self,
+        reader: &mut impl KeyReader,
+        prefix: &[u8],
+        mut each: impl FnMut(Bytes, &Element) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        self.beside(reader, Tag::STREAM_SIDE, prefix, Id::MIN, |name, row| {
+            each(name, row).map(ControlFlow::Continue)
+        })
+    }
+
+    /// Calls `each` for a group's pending rows, starting at `from`, until it returns `Break`.
+    pub(super) fn walk_pending(
+        &self,
+        reader: &mut impl KeyReader,
+        group: &ConsumerGroup,
+        from: Id,
+        each: impl FnMut(Bytes, &Element) -> Result<ControlFlow<()>, Fault>,
+    ) -> Result<(), Fault> {
+        let rows = pending_rows(&group.name);
+        self.beside(reader, Tag::STREAM_SIDE, &rows, from, each)
     }
 
     fn logs(&self, reader: &mut impl KeyReader) -> Result<SmallVec<[Log; 1]>, Fault> {
@@ -146,7 +179,7 @@ impl<'k> Opened<'k> {
     /// Writes the stream's metadata. Must be called after adding or removing entries.
     pub(crate) fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         self.log.written_by(draft.scope().actor());
-        draft.put_beside(self.key, Tag::STREAM_SIDE, LOG, self.log.to_bytes().into())
+        self.put_side(draft, LOG, self.log.to_bytes())
     }
 
     /// Appends an entry. The caller must then call `put_log`.
@@ -276,12 +309,7 @@ impl<'k> Opened<'k> {
     }
 
     pub(crate) fn put_group(&self, draft: &mut Draft, group: &ConsumerGroup) -> Result<(), Fault> {
-        draft.put_beside(
-            self.key,
-            Tag::STREAM_SIDE,
-            &group_row(&group.name),
-            group.to_bytes().into(),
-        )
+        self.put_side(draft, &group_row(&group.name), group.to_bytes())
     }
 
     /// Every group by name.
@@ -301,16 +329,10 @@ impl<'k> Opened<'k> {
     ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
         let now = reader.now();
         let mut groups = Vec::new();
-        self.beside(
-            reader,
-            Tag::STREAM_SIDE,
-            &group_row(b""),
-            Id::MIN,
-            |name, row| {
-                groups.push((name, sides_of(row, now, ConsumerGroup::read)?));
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        self.each_side(reader, &group_row(b""), |name, row| {
+            groups.push((name, sides_of(row, now, ConsumerGroup::read)?));
+            Ok(())
+        })?;
         Ok(groups)
     }
 
@@ -323,18 +345,18 @@ impl<'k> Opened<'k> {
         for rows in [consumer_rows(&group.name), pending_rows(&group.name)] {
             self.remove_rows(draft, &rows)?;
         }
-        draft.remove_beside(self.key, Tag::STREAM_SIDE, &group_row(&group.name))
+        self.remove_side(draft, &group_row(&group.name))
     }
 
     pub(super) fn remove_rows(&self, draft: &mut Draft, begin: &[u8]) -> Result<(), Fault> {
         let mut names = Vec::new();
-        self.beside(draft, Tag::STREAM_SIDE, begin, Id::MIN, |name, _| {
+        self.each_side(draft, begin, |name, _| {
             names.push(name);
-            Ok(ControlFlow::Continue(()))
+            Ok(())
         })?;
-        names.iter().try_for_each(|name| {
-            draft.remove_beside(self.key, Tag::STREAM_SIDE, &[begin, name].concat())
-        })
+        names
+            .iter()
+            .try_for_each(|name| self.remove_side(draft, &[begin, name].concat()))
     }
 
     pub(crate) fn consumer(
@@ -343,11 +365,7 @@ impl<'k> Opened<'k> {
         group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<Option<Consumer>, Fault> {
-        let sides = self.sides(
-            reader,
-            &[&consumer_rows(&group.name)[..], name].concat(),
-            Consumer::read,
-        )?;
+        let sides = self.sides(reader, &consumer_row(group, name), Consumer::read)?;
         Ok(sides
             .into_iter()
             .map(|(_, consumer)| consumer)
@@ -361,8 +379,8 @@ impl<'k> Opened<'k> {
         name: &[u8],
         consumer: Consumer,
     ) -> Result<(), Fault> {
-        let row = [&consumer_rows(&group.name)[..], name].concat();
-        draft.put_beside(self.key, Tag::STREAM_SIDE, &row, consumer.to_bytes().into())
+        let row = consumer_row(group, name);
+        self.put_side(draft, &row, consumer.to_bytes())
     }
 
     /// Removes a consumer and its pending entries. Returns the number of those entries.
@@ -380,11 +398,7 @@ impl<'k> Opened<'k> {
         owned
             .iter()
             .try_for_each(|id| self.remove_pending(draft, group, *id))?;
-        draft.remove_beside(
-            self.key,
-            Tag::STREAM_SIDE,
-            &[&consumer_rows(&group.name)[..], name].concat(),
-        )?;
+        self.remove_side(draft, &consumer_row(group, name))?;
         Ok(owned.len() as u64)
     }
 
@@ -396,19 +410,13 @@ impl<'k> Opened<'k> {
     ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
         let now = reader.now();
         let mut consumers = Vec::new();
-        self.beside(
-            reader,
-            Tag::STREAM_SIDE,
-            &consumer_rows(&group.name),
-            Id::MIN,
-            |name, row| {
-                let sides = sides_of(row, now, Consumer::read)?
-                    .into_iter()
-                    .map(|(_, consumer)| consumer);
-                consumers.push((name, sides.reduce(Consumer::join).unwrap_or_default()));
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        self.each_side(reader, &consumer_rows(&group.name), |name, row| {
+            let sides = sides_of(row, now, Consumer::read)?
+                .into_iter()
+                .map(|(_, consumer)| consumer);
+            consumers.push((name, sides.reduce(Consumer::join).unwrap_or_default()));
+            Ok(())
+        })?;
         Ok(consumers)
     }
 
@@ -435,12 +443,7 @@ impl<'k> Opened<'k> {
         id: Id,
         pending: &PendingEntry,
     ) -> Result<(), Fault> {
-        draft.put_beside(
-            self.key,
-            Tag::STREAM_SIDE,
-            &pending_row(&group.name, id),
-            pending.to_bytes().into(),
-        )
+        self.put_side(draft, &pending_row(&group.name, id), pending.to_bytes())
     }
 
     pub(crate) fn remove_pending(
@@ -449,7 +452,7 @@ impl<'k> Opened<'k> {
         group: &ConsumerGroup,
         id: Id,
     ) -> Result<(), Fault> {
-        draft.remove_beside(self.key, Tag::STREAM_SIDE, &pending_row(&group.name, id))
+        self.remove_side(draft, &pending_row(&group.name, id))
     }
 
     /// Returns a group's lowest pending id, or `Id::MAX` if there is none.
@@ -519,22 +522,16 @@ impl<'k> Opened<'k> {
         // The index also lists released entries under the empty consumer name, so scan the pending rows instead.
         if consumer.is_empty() {
             let now = reader.now();
-            return self.beside(
-                reader,
-                Tag::STREAM_SIDE,
-                &pending_rows(&group.name),
-                from,
-                |name, row| {
-                    let is_own = pending_of(row, now)?
-                        .consumer
-                        .is_some_and(|it| it.is_empty());
-                    Ok(if is_own {
-                        each(Id::of_name(&name))
-                    } else {
-                        ControlFlow::Continue(())
-                    })
-                },
-            );
+            return self.walk_pending(reader, group, from, |name, row| {
+                let is_own = pending_of(row, now)?
+                    .consumer
+                    .is_some_and(|it| it.is_empty());
+                Ok(if is_own {
+                    each(Id::of_name(&name))
+                } else {
+                    ControlFlow::Continue(())
+                })
+            });
         }
         let rows = owned_rows(&group.name, consumer);
         self.beside(reader, Tag::STREAM_PENDING, &rows, from, |name, _| {
@@ -564,16 +561,11 @@ impl<'k> Opened<'k> {
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
         let (mut count, rows) = (0u64, owned_rows(&group.name, b""));
-        self.beside(
-            reader,
-            Tag::STREAM_PENDING,
-            &rows,
-            group.pending_from,
-            |_, _| {
-                count += 1;
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        let from = group.pending_from;
+        self.beside(reader, Tag::STREAM_PENDING, &rows, from, |_, _| {
+            count += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
         if count > 0 && self.consumer(reader, group, b"")?.is_some() {
             count = count.saturating_sub(self.count_owned(reader, group, b"")?);
         }
@@ -587,16 +579,10 @@ impl<'k> Opened<'k> {
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
         let mut count = 0;
-        self.beside(
-            reader,
-            Tag::STREAM_SIDE,
-            &pending_rows(&group.name),
-            group.pending_from,
-            |_, _| {
-                count += 1;
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        self.walk_pending(reader, group, group.pending_from, |_, _| {
+            count += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
         Ok(count)
     }
 
@@ -678,29 +664,15 @@ impl<'a> PendingPages<'a> {
         let size = self.size;
         let now = reader.now();
         match self.consumer {
-            None => stream.beside(
-                reader,
-                Tag::STREAM_SIDE,
-                &pending_rows(&self.group.name),
-                from,
-                |name, row| {
-                    page.push((Id::of_name(&name), pending_of(row, now)?));
-                    Ok(if page.len() == size {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    })
-                },
-            )?,
+            None => stream.walk_pending(reader, self.group, from, |name, row| {
+                page.push((Id::of_name(&name), pending_of(row, now)?));
+                Ok(break_if(page.len() == size))
+            })?,
             Some(consumer) => {
                 let mut owned = Vec::new();
                 stream.owned(reader, self.group, consumer, from, |id| {
                     owned.push(id);
-                    if owned.len() == size {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
+                    break_if(owned.len() == size)
                 })?;
                 for id in owned {
                     page.extend(
@@ -726,8 +698,9 @@ pub(super) fn sides_of<T>(
         return Ok(Sides::new());
     };
     let sides = visible.values().map(|(version, value)| {
-        let said = read(&mut Reader::new(value.data.whole().clone()));
-        said.map(|said| (version.dot.actor, said))
+        let decoded = read(&mut Reader::new(value.data.whole().clone()));
+        decoded
+            .map(|decoded| (version.dot.actor, decoded))
             .map_err(|error| Fault::Store(format!("invalid stored row of a stream: {error}")))
     });
     sides.collect()
@@ -796,4 +769,8 @@ pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
             .then(|| reader.bytes().ok())
             .flatten()
     })
+}
+
+fn consumer_row(group: &ConsumerGroup, name: &[u8]) -> Vec<u8> {
+    [&consumer_rows(&group.name)[..], name].concat()
 }

@@ -8,7 +8,7 @@ use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, shown};
 use super::{ids, no_group, signed};
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, quoted};
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
@@ -180,7 +180,7 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
         }
     }
     Ok(Reply::array([
-        Reply::Int(signed(sum)),
+        int_reply(sum),
         first.reply(),
         last.reply(),
         Reply::Array(consumers),
@@ -201,7 +201,7 @@ fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked
                     .consumer
                     .as_ref()
                     .map_or(-1, |_| elapsed(now, pending.delivered).max(0));
-                let times = Reply::Int(signed(pending.times));
+                let times = int_reply(pending.times);
                 found.push(Reply::array([
                     id.reply(),
                     Reply::Bulk(pending.consumer.unwrap_or_default()),
@@ -309,16 +309,8 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
         } else {
             PendingEntry::once_more(times)
         });
-        stream.put_pending(
-            draft,
-            &group,
-            id,
-            &PendingEntry {
-                consumer: Some(consumer.clone()),
-                delivered,
-                times,
-            },
-        )?;
+        let taken = PendingEntry::owned_by(consumer, delivered, times);
+        stream.put_pending(draft, &group, id, &taken)?;
         group.hold(id);
         if claim.just_id {
             claimed.push(id.reply())
@@ -441,11 +433,7 @@ impl Taking<'_> {
         } else {
             PendingEntry::once_more(pending.times)
         };
-        let taken = PendingEntry {
-            consumer: Some(self.consumer.clone()),
-            delivered: now,
-            times,
-        };
+        let taken = PendingEntry::owned_by(self.consumer, now, times);
         stream.put_pending(draft, self.group, id, &taken)?;
         if self.just_id {
             self.claimed.push(id.reply());

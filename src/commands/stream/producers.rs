@@ -87,12 +87,13 @@ impl<'s> Producers<'s> {
         let places = known.unwrap_or_default();
         let mut data = Vec::new();
         id.put(&mut data);
-        self.put(
+        self.stream.put_side(
             draft,
             &place_row(producer, places.end),
             [&data[..], name].concat(),
         )?;
-        self.put(draft, &message_row(producer, name), data)?;
+        self.stream
+            .put_side(draft, &message_row(producer, name), data)?;
         let left =
             self.forget_oldest(draft, producer, places.start..places.end.saturating_add(1))?;
         self.put_queue(draft, producer, left)?;
@@ -103,27 +104,21 @@ impl<'s> Producers<'s> {
     pub(crate) fn put_totals(&self, draft: &mut Draft) -> Result<(), Fault> {
         let mut data = pair(self.totals.added, self.totals.duplicates);
         data.extend_from_slice(&self.totals.sweep_from);
-        self.put(draft, &[TOTALS_ROW], data)
+        self.stream.put_side(draft, &[TOTALS_ROW], data)
     }
 
     /// How many producers have messages within the window, and how many such messages there are.
     pub(crate) fn count(&self, reader: &mut impl KeyReader) -> Result<(u64, u64), Fault> {
         let (mut producers, mut messages, now) = (BTreeSet::new(), 0, reader.now());
-        self.stream.beside(
-            reader,
-            Tag::STREAM_SIDE,
-            &[MESSAGE_ROW],
-            Id::MIN,
-            |_, row| {
-                if let SideRow::Message { producer, .. } = SideRow::parse(&row.name)?
-                    && is_recent(message_of(row, now)?, self.window, now)
-                {
-                    producers.insert(producer);
-                    messages += 1;
-                }
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        self.stream.each_side(reader, &[MESSAGE_ROW], |_, row| {
+            if let SideRow::Message { producer, .. } = SideRow::parse(&row.name)?
+                && is_recent(message_of(row, now)?, self.window, now)
+            {
+                producers.insert(producer);
+                messages += 1;
+            }
+            Ok(())
+        })?;
         Ok((producers.len() as u64, messages))
     }
 
@@ -154,10 +149,10 @@ impl<'s> Producers<'s> {
                 let row = message_row(producer, &name);
                 // A later message may have reused the name.
                 if read_row(draft, self.stream, &row, message_of)? == Some(id) {
-                    self.remove(draft, &row)?;
+                    self.stream.remove_side(draft, &row)?;
                 }
             }
-            self.remove(draft, &place)?;
+            self.stream.remove_side(draft, &place)?;
             places.start += 1;
         }
         Ok(places)
@@ -214,18 +209,11 @@ impl<'s> Producers<'s> {
         places: Range<u64>,
     ) -> Result<(), Fault> {
         if places.is_empty() {
-            self.remove(draft, &queue_row(producer))
+            self.stream.remove_side(draft, &queue_row(producer))
         } else {
-            self.put(draft, &queue_row(producer), pair(places.start, places.end))
+            self.stream
+                .put_side(draft, &queue_row(producer), pair(places.start, places.end))
         }
-    }
-
-    fn put(&self, draft: &mut Draft, row: &[u8], data: Vec<u8>) -> Result<(), Fault> {
-        draft.put_beside(self.stream.key, Tag::STREAM_SIDE, row, data.into())
-    }
-
-    fn remove(&self, draft: &mut Draft, row: &[u8]) -> Result<(), Fault> {
-        draft.remove_beside(self.stream.key, Tag::STREAM_SIDE, row)
     }
 }
 

@@ -5,20 +5,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::group::{ConsumerGroup, PendingEntry, pending_rows};
+use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, Way, pending_of, shown, shown_by, write_order};
-use super::{entries_from, no_group, signed};
-use crate::base::kind::{Kind, Tag};
+use super::{entries_from, no_group};
+use crate::base::kind::Kind;
 use crate::base::version;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
+use crate::commands::elements::break_if;
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Reading<'a> {
     /// The position of the first key. One id per key follows the keys.
     pub(crate) at: usize,
@@ -40,14 +41,9 @@ impl<'a> Reading<'a> {
     pub(crate) fn parse(call: &Call<'a>) -> Result<Reading<'a>, CommandError> {
         let (args, of_group) = (call.args, call.spec.name == "XREADGROUP");
         let mut asked = Reading {
-            at: 0,
-            streams: 0,
-            block: None,
             args,
-            group: None,
             count: u64::MAX,
-            no_ack: false,
-            claim: None,
+            ..Reading::default()
         };
         let mut at = 1;
         while let Some(word) = args.get(at) {
@@ -325,7 +321,7 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
 /// Appends the idle time and previous delivery count to an entry, for `CLAIM`.
 fn with_history(mut entry: Reply, idle: u64, times: u64) -> Reply {
     if let Reply::Array(parts) = &mut entry {
-        parts.extend([idle, times].map(|number| Reply::Int(signed(number))));
+        parts.extend([idle, times].map(|number| int_reply(number)));
     }
     entry
 }
@@ -375,20 +371,12 @@ impl Reader<'_, '_> {
                 if found.len() > had {
                     given.push(id);
                 }
-                if given.len() as u64 == count {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
+                break_if(given.len() as u64 == count)
             })?;
         }
         let got = !given.is_empty() && !self.asked.no_ack;
         if got {
-            let pending = PendingEntry {
-                consumer: Some(self.consumer.clone()),
-                delivered: now,
-                times: 1,
-            };
+            let pending = PendingEntry::owned_by(self.consumer, now, 1);
             given
                 .iter()
                 .try_for_each(|id| stream.put_pending(draft, &group, *id, &pending))?;
@@ -414,29 +402,23 @@ impl Reader<'_, '_> {
         };
         let (stream, group, now) = (self.stream, &self.group, draft.now());
         let (mut idle, mut claimed) = (Vec::new(), 0);
-        stream.beside(
-            draft,
-            Tag::STREAM_SIDE,
-            &pending_rows(&group.name),
-            group.pending_from,
-            |name, row| {
-                let PendingEntry {
-                    consumer,
+        stream.walk_pending(draft, group, group.pending_from, |name, row| {
+            let PendingEntry {
+                consumer,
+                delivered,
+                times,
+            } = pending_of(row, now)?;
+            if now.saturating_sub(delivered) >= least_idle {
+                idle.push((
+                    consumer.is_some(),
                     delivered,
+                    write_order(row),
+                    Id::of_name(&name),
                     times,
-                } = pending_of(row, now)?;
-                if now.saturating_sub(delivered) >= least_idle {
-                    idle.push((
-                        consumer.is_some(),
-                        delivered,
-                        write_order(row),
-                        Id::of_name(&name),
-                        times,
-                    ));
-                }
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+                ));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
         idle.sort_unstable();
         for (_, delivered, _, id, times) in idle {
             let Some(entry) = stream.entry(draft, id)? else {
@@ -446,11 +428,7 @@ impl Reader<'_, '_> {
                 shown(id, &entry, now)
                     .map(|entry| with_history(entry, now.saturating_sub(delivered), times)),
             );
-            let taken = PendingEntry {
-                consumer: Some(self.consumer.clone()),
-                delivered: now,
-                times: PendingEntry::once_more(times),
-            };
+            let taken = PendingEntry::owned_by(self.consumer, now, PendingEntry::once_more(times));
             stream.put_pending(draft, group, id, &taken)?;
             claimed += 1;
             if claimed == self.asked.count {

@@ -53,7 +53,7 @@ impl<'a> Options<'a> {
                 it.saturates = true;
             } else if is("ENX") && !it.keeps_expiry && it.end != End::Persist {
                 it.keeps_expiry = true;
-            } else if it.end != End::Unsaid {
+            } else if it.end != End::Unspecified {
                 return Err(SYNTAX.into());
             } else if is("PERSIST") && !it.keeps_expiry {
                 it.end = End::Persist;

@@ -195,7 +195,7 @@ enum Condition {
 pub(super) enum End<'a> {
     /// No expiry option was given.
     #[default]
-    Unsaid,
+    Unspecified,
     /// `KEEPTTL`: keep the current expiry.
     Keep,
     /// `PERSIST`: remove the expiry.
@@ -207,7 +207,7 @@ pub(super) enum End<'a> {
 impl<'a> End<'a> {
     /// Parses the options of `GETEX`, which are all expiry options.
     fn parse_alone(mut rest: Cursor<'a>) -> Result<End<'a>, CommandError> {
-        let mut end = End::Unsaid;
+        let mut end = End::Unspecified;
         while let Some(word) = rest.next_arg() {
             end = end.then(if word.eq_ignore_ascii_case(b"PERSIST") {
                 End::Persist
@@ -225,7 +225,9 @@ impl<'a> End<'a> {
     /// Combines two expiry options. Only the same option may be repeated, and the last value wins.
     fn then(self, next: End<'a>) -> Result<End<'a>, CommandError> {
         match (self, next) {
-            (End::Unsaid, _) | (End::Keep, End::Keep) | (End::Persist, End::Persist) => Ok(next),
+            (End::Unspecified, _) | (End::Keep, End::Keep) | (End::Persist, End::Persist) => {
+                Ok(next)
+            }
             (End::At(one, _), End::At(other, _)) if one == other => Ok(next),
             _ => Err(SYNTAX.into()),
         }
@@ -239,6 +241,7 @@ impl<'a> End<'a> {
     }
 }
 
+#[derive(Default)]
 struct SetOptions<'a> {
     condition: Option<Condition>,
     comparison: Option<(Comparison, &'a Bytes)>,
@@ -248,12 +251,7 @@ struct SetOptions<'a> {
 
 impl<'a> SetOptions<'a> {
     fn parse(mut rest: Cursor<'a>) -> Result<SetOptions<'a>, CommandError> {
-        let mut options = SetOptions {
-            condition: None,
-            comparison: None,
-            get: false,
-            end: End::Unsaid,
-        };
+        let mut options = SetOptions::default();
         while let Some(word) = rest.next_arg() {
             if word.eq_ignore_ascii_case(b"NX") {
                 options.require(Condition::Absent)?;

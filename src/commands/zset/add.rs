@@ -33,19 +33,24 @@ pub(crate) struct Conditions {
 impl Conditions {
     /// Consumes the leading options.
     pub(crate) fn parse(rest: &mut Cursor) -> Conditions {
-        let mut asked = Conditions::default();
+        Self::parse_options(rest, true)
+    }
+
+    /// Accepts `GT`, `LT` and `INCR` only if `is_zadd`.
+    fn parse_options(rest: &mut Cursor, is_zadd: bool) -> Conditions {
+        let mut asked = Self::default();
         loop {
             if rest.take("NX") {
                 asked.nx = true;
             } else if rest.take("XX") {
                 asked.xx = true;
-            } else if rest.take("GT") {
+            } else if is_zadd && rest.take("GT") {
                 asked.gt = true;
-            } else if rest.take("LT") {
+            } else if is_zadd && rest.take("LT") {
                 asked.lt = true;
             } else if rest.take("CH") {
                 asked.changed = true;
-            } else if rest.take("INCR") {
+            } else if is_zadd && rest.take("INCR") {
                 asked.increment = true;
             } else {
                 return asked;
@@ -55,36 +60,20 @@ impl Conditions {
 
     /// Parses the options of GEOADD, a subset of those of ZADD.
     pub(crate) fn parse_for_places(rest: &mut Cursor) -> Result<Conditions, CommandError> {
-        let mut asked = Conditions::default();
-        loop {
-            if rest.take("NX") {
-                asked.nx = true;
-            } else if rest.take("XX") {
-                asked.xx = true;
-            } else if rest.take("CH") {
-                asked.changed = true;
-            } else if asked.nx && asked.xx {
-                return Err(SYNTAX.into());
-            } else {
-                return Ok(asked);
-            }
+        let asked = Self::parse_options(rest, false);
+        if asked.nx && asked.xx {
+            return Err(SYNTAX.into());
         }
+        Ok(asked)
     }
 
     fn check(self, pairs: usize) -> Result<(), CommandError> {
-        let Conditions {
-            nx,
-            xx,
-            gt,
-            lt,
-            increment,
-            ..
-        } = self;
+        let Conditions { nx, xx, gt, lt, .. } = self;
         if nx && xx {
             Err("ERR XX and NX options at the same time are not compatible".into())
         } else if (gt || lt) && nx || gt && lt {
             Err("ERR GT, LT, and/or NX options at the same time are not compatible".into())
-        } else if increment && pairs > 1 {
+        } else if self.increment && pairs > 1 {
             Err("ERR INCR option supports a single increment-element pair".into())
         } else {
             Ok(())

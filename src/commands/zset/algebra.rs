@@ -30,20 +30,9 @@ impl Aggregate {
         match self {
             Aggregate::Sum | Aggregate::Count => add(score, more),
             // Plain comparisons, as in Redis: NaN is neither less nor greater.
-            Aggregate::Min => {
-                if more < score {
-                    more
-                } else {
-                    score
-                }
-            }
-            Aggregate::Max => {
-                if more > score {
-                    more
-                } else {
-                    score
-                }
-            }
+            Aggregate::Min if more < score => more,
+            Aggregate::Max if more > score => more,
+            Aggregate::Min | Aggregate::Max => score,
         }
     }
 }
@@ -306,19 +295,7 @@ fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<HeldKind>, Fau
     }
 }
 
-pub(crate) fn zunion(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Operation::Union)
-}
-
-pub(crate) fn zinter(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Operation::Inter)
-}
-
-pub(crate) fn zdiff(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Operation::Diff)
-}
-
-fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
+pub(super) fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let asked = Asked::parse(call, 1, operation, Answers::Members, view)?;
     let with_scores = asked.with_scores;
     Ok(shown(asked.combine(view, operation)?, with_scores))

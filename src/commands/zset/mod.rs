@@ -18,11 +18,11 @@ use smallvec::smallvec;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use super::core::notify::EventNames;
-use super::elements::{name_of, scan};
+use super::elements::scan;
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::commands::core::call::int_reply;
-use crate::model::{Became, Draft, Element, Fault, KeyReader, View};
+use crate::model::{Became, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 pub(crate) use add::{Conditions, add};
@@ -39,23 +39,6 @@ pub(crate) fn to_store(
         "ZRANGESTORE" => range::to_store(call, reader),
         _ => algebra::to_store(call, reader),
     }
-}
-
-fn zrem(call: &Call, draft: &mut Draft) -> Answer {
-    let key = call.arg(1);
-    if draft.open(key, Kind::Zset)?.is_none() {
-        return Ok(Reply::Int(0));
-    }
-    let mut removed = 0;
-    for member in call.args.get(2..).unwrap_or_default() {
-        removed += i64::from(draft.remove_element(key, Kind::Zset, &name_of(member))?);
-    }
-    Ok(Reply::Int(removed))
-}
-
-fn zcard(call: &Call, view: &mut View) -> Answer {
-    let held = view.open(call.arg(1), Kind::Zset)?;
-    Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 fn zscore(call: &Call, view: &mut View) -> Answer {

@@ -4,24 +4,14 @@ use bytes::Bytes;
 
 use super::members::{RankWindow, Scored, shown};
 use crate::base::kind::Kind;
-use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{Draw, draw, drawn, name_of, positive};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::elements::{name_of, parse_mpop, positive, random_members};
 use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
-pub(crate) fn zpopmin(call: &Call, draft: &mut Draft) -> Answer {
-    pop_end(call, draft, false)
-}
-
-pub(crate) fn zpopmax(call: &Call, draft: &mut Draft) -> Answer {
-    pop_end(call, draft, true)
-}
-
-fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
-    if call.args.len() > 3 {
-        return Err(SYNTAX.into());
-    }
+pub(super) fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
+    call.cursor(3).finish()?;
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
     let popped = pop(draft, call.arg(1), max, count.unwrap_or(1))?.unwrap_or_default();
     Ok(match count {
@@ -67,36 +57,8 @@ pub(crate) struct Popping<'a> {
 impl<'a> Popping<'a> {
     /// `numkeys key [key ...] <MIN | MAX> [COUNT count]`, from argument `at` on.
     pub(crate) fn parse(call: &Call<'a>, at: usize) -> Result<Popping<'a>, CommandError> {
-        let above_zero = |arg: &Bytes| {
-            int(arg)
-                .ok()
-                .and_then(|n| u64::try_from(n).ok())
-                .filter(|n| *n > 0)
-        };
-        let keys = above_zero(call.arg(at)).ok_or("ERR numkeys should be greater than 0")?;
-        let end = usize::try_from(keys)
-            .ok()
-            .and_then(|keys| keys.checked_add(at + 1))
-            .ok_or(SYNTAX)?;
-        let keys = call.args.get(at + 1..end).ok_or(SYNTAX)?;
-        let mut rest = call.cursor(end);
-        let max = if rest.take("MIN") {
-            false
-        } else if rest.take("MAX") {
-            true
-        } else {
-            return Err(SYNTAX.into());
-        };
-        let mut count = None;
-        if rest.rest().len() > 1 && rest.take("COUNT") {
-            count = Some(above_zero(rest.expect()?).ok_or("ERR count should be greater than 0")?);
-        }
-        rest.finish()?;
-        Ok(Popping {
-            keys,
-            max,
-            count: count.unwrap_or(1),
-        })
+        let (keys, max, count) = parse_mpop(call, at, [("MIN", false), ("MAX", true)])?;
+        Ok(Popping { keys, max, count })
     }
 
     /// Pops from the first existing key. Returns `None` if no key exists.
@@ -139,35 +101,7 @@ pub(crate) fn zmpop(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(crate) fn zrandmember(call: &Call, view: &mut View) -> Answer {
-    let key = call.arg(1);
-    let count = call.args.get(2).map(|arg| drawn(arg)).transpose()?;
-    let with_scores = match call.args.get(3) {
-        Some(word) if call.args.len() == 4 && word.eq_ignore_ascii_case(b"WITHSCORES") => true,
-        Some(_) => return Err(SYNTAX.into()),
-        None => false,
-    };
-    if with_scores
-        && matches!(count, Some(Draw::Any(n) | Draw::Different(n)) if n > i64::MAX as u64 / 2)
-    {
-        return Err("ERR value is out of range".into());
-    }
-    let Some(held) = view.open(key, Kind::Zset)? else {
-        return Ok(if count.is_some() {
-            Reply::Array(Vec::new())
-        } else {
-            Reply::Nil
-        });
-    };
-    let now = view.now();
-    let found = draw(view, key, held, count.unwrap_or(Draw::Different(1)))?;
-    let mut members: Vec<Scored> = found
-        .iter()
-        .map(|element| Scored::of(element, now))
-        .collect();
-    Ok(match count {
-        None => members
-            .pop()
-            .map_or(Reply::Nil, |scored| Reply::Bulk(scored.member)),
-        Some(_) => shown(members, with_scores),
+    random_members(call, view, Kind::Zset, "WITHSCORES", |element, now| {
+        Reply::Double(super::score_of(element, now))
     })
 }

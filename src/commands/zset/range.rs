@@ -333,46 +333,19 @@ impl Asked {
     }
 }
 
-pub(crate) fn zrange(call: &Call, view: &mut View) -> Answer {
-    show(call, view, None)
-}
-
-pub(crate) fn zrevrange(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Some((By::Rank, true)))
-}
-
-pub(crate) fn zrangebyscore(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Some((By::Score, false)))
-}
-
-pub(crate) fn zrevrangebyscore(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Some((By::Score, true)))
-}
-
-pub(crate) fn zrangebylex(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Some((By::Member, false)))
-}
-
-pub(crate) fn zrevrangebylex(call: &Call, view: &mut View) -> Answer {
-    show(call, view, Some((By::Member, true)))
-}
-
-fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
+pub(super) fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
     let (asked, key) = (Asked::parse(call, 1, own, false)?, call.arg(1));
-    let Asked {
-        range,
-        back,
-        limit,
-        with_scores,
-    } = &asked;
+
     if let Some(held) = view
         .open(key, Kind::Zset)?
         .filter(|held| held.count > READ_AT_ONCE)
-        && let Some(window) = range.window(view, key, held, *back, *limit)?
+        && let Some(window) = asked
+            .range
+            .window(view, key, held, asked.back, asked.limit)?
     {
-        return window.show(view, key, held, *with_scores);
+        return window.show(view, key, held, asked.with_scores);
     }
-    Ok(shown(asked.read(view, key)?, *with_scores))
+    Ok(shown(asked.read(view, key)?, asked.with_scores))
 }
 
 /// What ZRANGESTORE writes.
@@ -388,15 +361,7 @@ pub(crate) fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {
     Ok(replace(draft, call.arg(1), &members)?)
 }
 
-pub(crate) fn zcount(call: &Call, view: &mut View) -> Answer {
-    count(call, view, By::Score)
-}
-
-pub(crate) fn zlexcount(call: &Call, view: &mut View) -> Answer {
-    count(call, view, By::Member)
-}
-
-fn count(call: &Call, view: &mut View, by: By) -> Answer {
+pub(super) fn count(call: &Call, view: &mut View, by: By) -> Answer {
     let range = Range::parse(by, call.arg(2), call.arg(3))?;
     let held = view.open(call.arg(1), Kind::Zset)?;
     let count = held
@@ -405,19 +370,7 @@ fn count(call: &Call, view: &mut View, by: By) -> Answer {
     Ok(Reply::Int(count.unwrap_or(0) as i64))
 }
 
-pub(crate) fn zremrangebyrank(call: &Call, draft: &mut Draft) -> Answer {
-    remove(call, draft, By::Rank)
-}
-
-pub(crate) fn zremrangebyscore(call: &Call, draft: &mut Draft) -> Answer {
-    remove(call, draft, By::Score)
-}
-
-pub(crate) fn zremrangebylex(call: &Call, draft: &mut Draft) -> Answer {
-    remove(call, draft, By::Member)
-}
-
-fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
+pub(super) fn remove(call: &Call, draft: &mut Draft, by: By) -> Answer {
     let (key, range) = (call.arg(1), Range::parse(by, call.arg(2), call.arg(3))?);
     let Some(held) = draft.open(key, Kind::Zset)? else {
         return Ok(Reply::Int(0));

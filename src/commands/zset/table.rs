@@ -1,14 +1,14 @@
 //! The declarations of the sorted set commands.
 
-use super::{
-    add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
-};
+use super::range::By;
+use super::{add, algebra, blocking, pop, range, zmscore, zrank, zrevrank, zscan, zscore};
 use crate::base::kind::Kind;
-use crate::commands::core::across::KeyByKey;
+use crate::commands::core::across::{KeyByKey, Operation};
 use crate::commands::core::handling::Mark;
 use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::commands::core::syntax::ArgumentKind;
+use crate::commands::elements::{cardinality, remove_named};
 
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)
@@ -22,30 +22,30 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Edits("zincr"))
         .mark(Mark::MayAddNothing),
-    write("ZREM", "key member [member ...]", zrem)
+    write("ZREM", "key member [member ...]", |c, d| remove_named(c, d, Kind::Zset))
         .doc("Removes members from a sorted set.", "1.2.0", FOR_EACH)
         .flags(Flags::FAST)
         .access(DELETES)
         .events(Events::Edits("zrem")),
-    write("ZREMRANGEBYRANK", "key start stop", range::zremrangebyrank)
+    write("ZREMRANGEBYRANK", "key start stop", |c, d| range::remove(c, d, By::Rank))
         .doc("Removes members of a range of ranks from a sorted set.", "2.0.0", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebyrank")),
-    write("ZREMRANGEBYSCORE", "key min max", range::zremrangebyscore)
+    write("ZREMRANGEBYSCORE", "key min max", |c, d| range::remove(c, d, By::Score))
         .doc("Removes members of a range of scores from a sorted set.", "1.2.0", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebyscore"))
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
-    write("ZREMRANGEBYLEX", "key min max", range::zremrangebylex)
+    write("ZREMRANGEBYLEX", "key min max", |c, d| range::remove(c, d, By::Member))
         .doc("Removes a lexicographical range of members from a sorted set.", "2.8.9", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebylex")),
-    write("ZPOPMIN", "key [count]", pop::zpopmin)
+    write("ZPOPMIN", "key [count]", |c, d| pop::pop_end(c, d, false))
         .doc("Removes the members with the lowest scores and returns them.", "5.0.0", FOR_EACH)
         .flags(Flags::FAST)
         .access(POPS)
         .events(Events::Edits("zpopmin")),
-    write("ZPOPMAX", "key [count]", pop::zpopmax)
+    write("ZPOPMAX", "key [count]", |c, d| pop::pop_end(c, d, true))
         .doc("Removes the members with the highest scores and returns them.", "5.0.0", FOR_EACH)
         .flags(Flags::FAST)
         .access(POPS)
@@ -60,15 +60,15 @@ pub const TABLE: &[Spec] = &[
     blocking::BZPOPMIN,
     blocking::BZPOPMAX,
     blocking::BZMPOP,
-    read("ZCARD", "key", zcard)
+    read("ZCARD", "key", |c, v| cardinality(c, v, Kind::Zset))
         .doc("Returns the number of members of a sorted set.", "1.2.0", "O(1)")
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
-    read("ZCOUNT", "key min max", range::zcount)
+    read("ZCOUNT", "key min max", |c, v| range::count(c, v, By::Score))
         .doc("Returns how many members have scores within a range.", "2.0.0", RANK)
         .flags(Flags::FAST)
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
-    read("ZLEXCOUNT", "key min max", range::zlexcount)
+    read("ZLEXCOUNT", "key min max", |c, v| range::count(c, v, By::Member))
         .doc("Counts the members in a lexicographical range.", "2.8.9", RANK)
         .flags(Flags::FAST),
     read("ZSCORE", "key member", zscore)
@@ -83,24 +83,24 @@ pub const TABLE: &[Spec] = &[
     read("ZREVRANK", "key member [WITHSCORE]", zrevrank)
         .doc("Returns the rank of a member, the highest score first.", "2.0.0", RANK)
         .flags(Flags::FAST),
-    read("ZRANGE", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", range::zrange)
+    read("ZRANGE", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", |c, v| range::show(c, v, None))
         .doc("Returns a range of a sorted set.", "1.2.0", RANGE)
         .argument_kinds(&[("start", ArgumentKind::String), ("stop", ArgumentKind::String)]),
-    read("ZREVRANGE", "key start stop [WITHSCORES]", range::zrevrange)
+    read("ZREVRANGE", "key start stop [WITHSCORES]", |c, v| range::show(c, v, Some((By::Rank, true))))
         .doc("Returns a range of ranks, the highest score first.", "1.2.0", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument"),
-    read("ZRANGEBYSCORE", "key min max [WITHSCORES] [LIMIT offset count]", range::zrangebyscore)
+    read("ZRANGEBYSCORE", "key min max [WITHSCORES] [LIMIT offset count]", |c, v| range::show(c, v, Some((By::Score, false))))
         .doc("Returns the members with scores within a range.", "1.0.5", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
-    read("ZREVRANGEBYSCORE", "key max min [WITHSCORES] [LIMIT offset count]", range::zrevrangebyscore)
+    read("ZREVRANGEBYSCORE", "key max min [WITHSCORES] [LIMIT offset count]", |c, v| range::show(c, v, Some((By::Score, true))))
         .doc("Returns the members with scores within a range, the highest first.", "2.2.0", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
-    read("ZRANGEBYLEX", "key min max [LIMIT offset count]", range::zrangebylex)
+    read("ZRANGEBYLEX", "key min max [LIMIT offset count]", |c, v| range::show(c, v, Some((By::Member, false))))
         .doc("Returns the members in a lexicographical range.", "2.8.9", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument"),
-    read("ZREVRANGEBYLEX", "key max min [LIMIT offset count]", range::zrevrangebylex)
+    read("ZREVRANGEBYLEX", "key max min [LIMIT offset count]", |c, v| range::show(c, v, Some((By::Member, true))))
         .doc("Returns the members in a lexicographical range, in reverse order.", "2.8.9", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments"),
     write("ZRANGESTORE", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", range::zrangestore)
@@ -119,18 +119,18 @@ pub const TABLE: &[Spec] = &[
     read(
         "ZUNION",
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
-        algebra::zunion,
+        |c, v| algebra::show(c, v, Operation::Union),
     )
     .doc("Returns the union of sorted sets.", "6.2.0", ALL)
     .keys(Keys::COUNTED),
     read(
         "ZINTER",
         "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
-        algebra::zinter,
+        |c, v| algebra::show(c, v, Operation::Inter),
     )
     .doc("Returns the intersection of sorted sets.", "6.2.0", SMALLEST)
     .keys(Keys::COUNTED),
-    read("ZDIFF", "numkeys key [key ...] [WITHSCORES]", algebra::zdiff)
+    read("ZDIFF", "numkeys key [key ...] [WITHSCORES]", |c, v| algebra::show(c, v, Operation::Diff))
         .doc("Returns the difference of sorted sets.", "6.2.0", SMALLEST)
         .keys(Keys::COUNTED),
     read("ZINTERCARD", "numkeys key [key ...] [LIMIT limit]", algebra::zintercard)
