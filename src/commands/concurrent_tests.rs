@@ -32,8 +32,8 @@ fn concurrent_commands_merge_as_documented_in_either_order() {
 }
 
 fn exchange([one, other]: &mut [TestReplica; 2]) {
-    one.tell(other);
-    other.tell(one);
+    one.send_to(other);
+    other.send_to(one);
 }
 
 fn shown(reply: &Reply) -> String {
@@ -212,7 +212,7 @@ fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
     assert!(fields.iter().any(|(name, _)| shown(name) == "collections"));
     let context = shown(&fields[0].1);
     sides[0].run("HSET h later 1");
-    sides[0].tell(&mut { TestReplica::new(3) });
+    sides[0].send_to(&mut { TestReplica::new(3) });
     assert_eq!(
         shown(&sides[1].run(&format!("DYNAMO.DEL h {context}"))),
         "0"
@@ -221,7 +221,7 @@ fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
     assert_eq!(
         shown(&sides[1].run("EXISTS h")),
         "0",
-        "what was told to nobody here is not here"
+        "a change that was not sent to this replica is absent"
     );
     assert_eq!(shown(&sides[0].run("HGETALL h")), "later 1");
 }

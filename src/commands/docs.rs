@@ -81,14 +81,7 @@ fn docs(spec: &'static Spec) -> Reply {
         (spec.deprecated.is_some(), "deprecated"),
         (spec.internal, "syscmd"),
     ];
-    let flags: Vec<Reply> = flags
-        .into_iter()
-        .filter(|(set, _)| *set)
-        .map(|(_, name)| Reply::status(name))
-        .collect();
-    if !flags.is_empty() {
-        pairs.push(("doc_flags", Reply::Set(flags)));
-    }
+    pairs.extend(set_flags(&flags).map(|set| ("doc_flags", set)));
     if let Some((since, instead)) = spec.deprecated {
         pairs.push(("deprecated_since", Reply::bulk_static(since)));
         pairs.push(("replaced_by", Reply::bulk_static(instead)));
@@ -113,6 +106,12 @@ fn docs(spec: &'static Spec) -> Reply {
     Reply::map(pairs)
 }
 
+/// Lists the flags that are set; `None` if there are none.
+fn set_flags(all: &[(bool, &'static str)]) -> Option<Reply> {
+    let names: Vec<_> = all.iter().filter(|it| it.0).map(|it| it.1).collect();
+    (!names.is_empty()).then(|| flags(&names))
+}
+
 fn argument(argument: Argument, key_spec: i64) -> Reply {
     let mut pairs = vec![
         ("name", Reply::bulk(argument.name.clone())),
@@ -134,24 +133,11 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
         (argument.multiple, "multiple"),
         (argument.multiple_token, "multiple_token"),
     ];
-    let flags: Vec<Reply> = flags
-        .into_iter()
-        .filter(|(set, _)| *set)
-        .map(|(_, name)| Reply::status(name))
-        .collect();
-    if !flags.is_empty() {
-        pairs.push(("flags", Reply::Set(flags)));
-    }
+    pairs.extend(set_flags(&flags).map(|set| ("flags", set)));
     if parts {
-        pairs.push((
-            "arguments",
-            Reply::array(
-                argument
-                    .arguments
-                    .into_iter()
-                    .map(|part| self::argument(part, key_spec)),
-            ),
-        ));
+        let nested = argument.arguments.into_iter();
+        let nested = nested.map(|part| self::argument(part, key_spec));
+        pairs.push(("arguments", Reply::array(nested)));
     }
     Reply::map(pairs)
 }
@@ -280,14 +266,9 @@ fn index(first: usize) -> Reply {
 }
 
 fn within(last: i64, step: i64, limit: i64) -> Reply {
-    typed(
-        "range",
-        vec![
-            ("lastkey", Reply::Int(last)),
-            ("keystep", Reply::Int(step)),
-            ("limit", Reply::Int(limit)),
-        ],
-    )
+    let fields = [("lastkey", last), ("keystep", step), ("limit", limit)];
+    let fields = fields.map(|(name, value)| (name, Reply::Int(value)));
+    typed("range", fields.into())
 }
 
 fn typed(kind: &'static str, spec: Vec<(&'static str, Reply)>) -> Reply {

@@ -263,8 +263,8 @@ impl TestReplica {
     }
 
     /// Sends all unsent changes to `other`.
-    pub(crate) fn tell(&mut self, other: &mut TestReplica) {
-        other.hear(&self.news());
+    pub(crate) fn send_to(&mut self, other: &mut TestReplica) {
+        other.receive(&self.news());
     }
 
     /// Removes and returns the unsent changes.
@@ -273,7 +273,7 @@ impl TestReplica {
     }
 
     /// Applies changes from another replica.
-    pub(crate) fn hear(&mut self, news: &[News]) {
+    pub(crate) fn receive(&mut self, news: &[News]) {
         for (db, row, change) in news.iter().cloned() {
             self.databases
                 .entry(db)
@@ -361,7 +361,7 @@ impl TestReplica {
         let changes: Vec<_> = changed.iter().map(|row| row.change()).collect();
         assert_all_named(self.actor, before..counter, changes.iter());
         rows.counter = counter;
-        let mut told = Vec::new();
+        let mut row_changes = Vec::new();
         for row in changed {
             let mut twin = Cell::clone(&row.before);
             twin.apply(&mut Clock::new(), None, &row.change());
@@ -370,11 +370,14 @@ impl TestReplica {
                 row.after.versions(),
                 "a change says what became of its row"
             );
-            told.push((row.row.clone(), row.change()));
+            row_changes.push((row.row.clone(), row.change()));
         }
-        rows.take_in(&told);
-        self.untold
-            .extend(told.into_iter().map(|(row, change)| (db, row, change)));
+        rows.take_in(&row_changes);
+        self.untold.extend(
+            row_changes
+                .into_iter()
+                .map(|(row, change)| (db, row, change)),
+        );
         Ok(answer)
     }
 

@@ -12,7 +12,7 @@ use super::harness::{News, TestReplica};
 use crate::resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Deed {
+enum TestAction {
     Write(i32),
     Raise(i32),
     /// Sets an expiry time far in the future.
@@ -20,13 +20,13 @@ enum Deed {
     Remove,
     RemoveAll,
     /// Receives all changes that another replica has.
-    Hear,
+    Receive,
 }
 
 /// A kind of collection whose elements are registers and counters at once.
 struct Family {
     /// Returns the command for an operation, if this type supports it.
-    line: fn(usize, Deed) -> Option<String>,
+    line: fn(usize, TestAction) -> Option<String>,
     /// The command that reads an element.
     get: &'static str,
     /// The command that lists an element's siblings.
@@ -36,14 +36,14 @@ struct Family {
 }
 
 const FIELDS: Family = Family {
-    line: |field, deed| {
-        Some(match deed {
-            Deed::Write(value) => format!("HSET h e{field} {value}"),
-            Deed::Raise(by) => format!("HINCRBY h e{field} {by}"),
-            Deed::End => format!("HEXPIRE h 1000 FIELDS 1 e{field}"),
-            Deed::Remove => format!("HDEL h e{field}"),
-            Deed::RemoveAll => "DEL h".to_owned(),
-            Deed::Hear => return None,
+    line: |field, action| {
+        Some(match action {
+            TestAction::Write(value) => format!("HSET h e{field} {value}"),
+            TestAction::Raise(by) => format!("HINCRBY h e{field} {by}"),
+            TestAction::End => format!("HEXPIRE h 1000 FIELDS 1 e{field}"),
+            TestAction::Remove => format!("HDEL h e{field}"),
+            TestAction::RemoveAll => "DEL h".to_owned(),
+            TestAction::Receive => return None,
         })
     },
     get: "HGET h",
@@ -52,13 +52,13 @@ const FIELDS: Family = Family {
 };
 
 const SCORES: Family = Family {
-    line: |member, deed| {
-        Some(match deed {
-            Deed::Write(score) => format!("ZADD z {score} e{member}"),
-            Deed::Raise(by) => format!("ZINCRBY z {by} e{member}"),
-            Deed::Remove => format!("ZREM z e{member}"),
-            Deed::RemoveAll => "DEL z".to_owned(),
-            Deed::End | Deed::Hear => return None,
+    line: |member, action| {
+        Some(match action {
+            TestAction::Write(score) => format!("ZADD z {score} e{member}"),
+            TestAction::Raise(by) => format!("ZINCRBY z {by} e{member}"),
+            TestAction::Remove => format!("ZREM z e{member}"),
+            TestAction::RemoveAll => "DEL z".to_owned(),
+            TestAction::End | TestAction::Receive => return None,
         })
     },
     get: "ZSCORE z",
@@ -71,27 +71,27 @@ const ELEMENTS: usize = 6;
 const SIDES: usize = 3;
 
 /// (replica, operation, element, source replica if the operation receives changes)
-type Step = (usize, Deed, usize, usize);
+type Step = (usize, TestAction, usize, usize);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let deed = prop_oneof![
-        4 => (-9..9).prop_map(Deed::Write),
-        6 => (-9..9).prop_map(Deed::Raise),
-        1 => Just(Deed::End),
-        2 => Just(Deed::Remove),
-        1 => Just(Deed::RemoveAll),
-        5 => Just(Deed::Hear),
+    let action = prop_oneof![
+        4 => (-9..9).prop_map(TestAction::Write),
+        6 => (-9..9).prop_map(TestAction::Raise),
+        1 => Just(TestAction::End),
+        2 => Just(TestAction::Remove),
+        1 => Just(TestAction::RemoveAll),
+        5 => Just(TestAction::Receive),
     ];
     // Most operations target the same two elements.
     let element = prop_oneof![3 => 0..2usize, 1 => 0..ELEMENTS];
-    prop::collection::vec((0..SIDES, deed, element, 0..SIDES), 1..50)
+    prop::collection::vec((0..SIDES, action, element, 0..SIDES), 1..50)
 }
 
 /// A recorded operation and its causal predecessors. `element` is `None` for an operation on the whole key.
 struct Done {
     element: Option<usize>,
-    deed: Deed,
-    heard: BTreeSet<usize>,
+    action: TestAction,
+    received: BTreeSet<usize>,
     news: Vec<News>,
 }
 
@@ -110,29 +110,29 @@ impl World {
             sides,
             history: Vec::new(),
         };
-        (0..ELEMENTS).for_each(|element| world.act(family, 0, Deed::Write(0), element));
-        (1..SIDES).for_each(|side| world.hear(side, 0, 0));
+        (0..ELEMENTS).for_each(|element| world.act(family, 0, TestAction::Write(0), element));
+        (1..SIDES).for_each(|side| world.receive(side, 0, 0));
         world
     }
 
-    fn act(&mut self, family: &Family, side: usize, deed: Deed, element: usize) {
-        let Some(line) = (family.line)(element, deed) else {
+    fn act(&mut self, family: &Family, side: usize, action: TestAction, element: usize) {
+        let Some(line) = (family.line)(element, action) else {
             return;
         };
-        let (replica, heard) = &mut self.sides[side];
+        let (replica, received) = &mut self.sides[side];
         assert!(!replica.run(&line).is_error(), "{line}");
-        let element = Some(element).filter(|_| deed != Deed::RemoveAll);
+        let element = Some(element).filter(|_| action != TestAction::RemoveAll);
         self.history.push(Done {
             element,
-            deed,
-            heard: heard.clone(),
+            action,
+            received: received.clone(),
             news: replica.news(),
         });
-        heard.insert(self.history.len() - 1);
+        received.insert(self.history.len() - 1);
     }
 
     /// Delivers to `side` all missing changes that replica `from` has, in a permuted order.
-    fn hear(&mut self, side: usize, from: usize, turn: usize) {
+    fn receive(&mut self, side: usize, from: usize, turn: usize) {
         let mut new: Vec<usize> = self.sides[from]
             .1
             .difference(&self.sides[side].1)
@@ -143,17 +143,21 @@ impl World {
         if turn % 2 == 1 {
             new.reverse();
         }
-        let (replica, heard) = &mut self.sides[side];
+        let (replica, received) = &mut self.sides[side];
         new.iter()
-            .for_each(|at| replica.hear(&self.history[*at].news));
-        heard.extend(new);
+            .for_each(|at| replica.receive(&self.history[*at].news));
+        received.extend(new);
     }
 
     /// Returns the values that an element may have; empty if it must not exist.
     fn allowed(&self, element: usize) -> BTreeSet<i32> {
         let of_element = |done: &&Done| done.element.is_none_or(|other| other == element);
-        let ends =
-            |done: &&Done| matches!(done.deed, Deed::Write(_) | Deed::Remove | Deed::RemoveAll);
+        let ends = |done: &&Done| {
+            matches!(
+                done.action,
+                TestAction::Write(_) | TestAction::Remove | TestAction::RemoveAll
+            )
+        };
         let enders: Vec<&Done> = self
             .history
             .iter()
@@ -161,14 +165,14 @@ impl World {
             .filter(ends)
             .collect();
         let left = self.history.iter().enumerate().filter(|(at, done)| {
-            of_element(done) && !enders.iter().any(|ender| ender.heard.contains(at))
+            of_element(done) && !enders.iter().any(|ender| ender.received.contains(at))
         });
         let mut written = BTreeSet::new();
         let mut added = None;
         for (_, done) in left {
-            match done.deed {
-                Deed::Write(value) => drop(written.insert(value)),
-                Deed::Raise(by) => *added.get_or_insert(0) += by,
+            match done.action {
+                TestAction::Write(value) => drop(written.insert(value)),
+                TestAction::Raise(by) => *added.get_or_insert(0) += by,
                 _ => {}
             }
         }
@@ -192,10 +196,10 @@ fn number(reply: &Reply) -> Option<i32> {
 
 fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
     let mut world = World::new(family);
-    for (side, deed, element, from) in steps {
-        match deed {
-            Deed::Hear => world.hear(*side, *from, *element),
-            deed => world.act(family, *side, *deed, *element),
+    for (side, action, element, from) in steps {
+        match action {
+            TestAction::Receive => world.receive(*side, *from, *element),
+            action => world.act(family, *side, *action, *element),
         }
     }
     // One replica receives only its missing changes, one receives all changes again, and an empty one receives all in reverse.
@@ -217,7 +221,7 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
         .chain([TestReplica::new(9)]);
     for way in ways {
         let mut side = sides.next().expect("as many sides as ways");
-        way.into_iter().for_each(|news| side.hear(news));
+        way.into_iter().for_each(|news| side.receive(news));
         ends.push(side);
     }
     for (element, allowed) in allowed.iter().enumerate() {
@@ -229,9 +233,15 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
             element,
             shown
         );
-        let said = number(&ends[0].run(&format!("{} e{element}", family.get)));
-        let right = said.map_or(allowed.is_empty(), |said| allowed.contains(&said));
-        prop_assert!(right, "e{} is {:?} and may be {:?}", element, said, allowed);
+        let actual = number(&ends[0].run(&format!("{} e{element}", family.get)));
+        let right = actual.map_or(allowed.is_empty(), |actual| allowed.contains(&actual));
+        prop_assert!(
+            right,
+            "e{} is {:?} and may be {:?}",
+            element,
+            actual,
+            allowed
+        );
     }
     let count = allowed.iter().filter(|allowed| !allowed.is_empty()).count();
     for side in &mut ends {

@@ -56,8 +56,8 @@ fn pair() -> (TestReplica, TestReplica) {
 /// Exchanges changes between two replicas, and asserts that they hold the same versions of `key`.
 #[track_caller]
 fn meet(one: &mut TestReplica, other: &mut TestReplica, key: &str) {
-    one.tell(other);
-    other.tell(one);
+    one.send_to(other);
+    other.send_to(one);
     assert_eq!(one.cell(key), other.cell(key));
     assert_eq!(one.clock(), other.clock());
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::offset;
 use crate::base::num::parse_i64;
 use crate::causality::Text;
-use crate::commands::core::call::{Call, Cursor, int_reply};
+use crate::commands::core::call::{Call, Cursor, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault, ReadText, View};
 use crate::resp::Reply;
@@ -86,12 +86,7 @@ impl Overflow {
             ("SAT", Self::Saturate),
             ("FAIL", Self::Fail),
         ];
-        let found = all
-            .into_iter()
-            .find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
-        found
-            .map(|(_, overflow)| overflow)
-            .ok_or("ERR Invalid OVERFLOW type specified".into())
+        keyword(arg, &all).ok_or("ERR Invalid OVERFLOW type specified".into())
     }
 
     /// Fits `number` into `width`; `None` if it overflows and must not be written.
@@ -109,7 +104,7 @@ impl Overflow {
 
 /// The operation on a bit field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Deed {
+enum FieldOperation {
     Get,
     Set(i64, Overflow),
     Add(i64, Overflow),
@@ -121,7 +116,7 @@ struct Step {
     width: Width,
     /// The bit at which the integer begins.
     at: u64,
-    deed: Deed,
+    action: FieldOperation,
 }
 
 impl Step {
@@ -143,12 +138,12 @@ impl Step {
             }
             let width = Width::parse(args.expect()?)?;
             let at = start(args.expect()?, width)?;
-            let deed = match (get, set) {
-                (true, _) => Deed::Get,
-                (_, true) => Deed::Set(args.expect_int()?, overflow),
-                _ => Deed::Add(args.expect_int()?, overflow),
+            let action = match (get, set) {
+                (true, _) => FieldOperation::Get,
+                (_, true) => FieldOperation::Set(args.expect_int()?, overflow),
+                _ => FieldOperation::Add(args.expect_int()?, overflow),
             };
-            steps.push(Step { width, at, deed });
+            steps.push(Step { width, at, action });
         }
         Ok(steps)
     }
@@ -192,22 +187,24 @@ impl Step {
     /// Applies the operation. Returns the old value for `SET`, the new value for `INCRBY`, or nil on overflow with `FAIL`.
     fn run(&self, text: &mut [u8]) -> Reply {
         let old = self.read(text);
-        let (new, overflow) = match self.deed {
-            Deed::Get => return int_reply(old),
+        let (new, overflow) = match self.action {
+            FieldOperation::Get => return int_reply(old),
             // As in Redis, the value is reinterpreted as unsigned, so -1 is the maximum.
-            Deed::Set(new, overflow) if !self.width.signed => (i128::from(new as u64), overflow),
+            FieldOperation::Set(new, overflow) if !self.width.signed => {
+                (i128::from(new as u64), overflow)
+            }
             // Redis saturates to the maximum if `max - value` overflows 64 bits.
-            Deed::Set(new, Overflow::Saturate) if self.width.is_too_far_below(new) => {
+            FieldOperation::Set(new, Overflow::Saturate) if self.width.is_too_far_below(new) => {
                 (self.width.most(), Overflow::Saturate)
             }
-            Deed::Set(new, overflow) => (new.into(), overflow),
-            Deed::Add(more, overflow) => (old + i128::from(more), overflow),
+            FieldOperation::Set(new, overflow) => (new.into(), overflow),
+            FieldOperation::Add(more, overflow) => (old + i128::from(more), overflow),
         };
         let Some(new) = overflow.fit(new, self.width) else {
             return Reply::Nil;
         };
         self.write(text, new);
-        int_reply(if matches!(self.deed, Deed::Set(..)) {
+        int_reply(if matches!(self.action, FieldOperation::Set(..)) {
             old
         } else {
             new
@@ -239,7 +236,7 @@ pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
     let steps = Step::parse_all(call.cursor(2))?;
-    if steps.iter().any(|step| step.deed != Deed::Get) {
+    if steps.iter().any(|step| step.action != FieldOperation::Get) {
         return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
     let text = view.string(call.arg(1))?.unwrap_or_default();
@@ -259,7 +256,11 @@ fn run_all(
         let byte = |at| written.get(&at).copied().or(old(at)).unwrap_or(0);
         let mut bytes: Vec<u8> = step.bytes().map(byte).collect();
         replies.push(step.within_bytes().run(&mut bytes));
-        for (at, byte) in step.bytes().zip(bytes).filter(|_| step.deed != Deed::Get) {
+        for (at, byte) in step
+            .bytes()
+            .zip(bytes)
+            .filter(|_| step.action != FieldOperation::Get)
+        {
             if old(at) == Some(byte) {
                 written.remove(&at);
             } else {
@@ -294,7 +295,7 @@ mod tests {
             new: i64,
             before in prop::collection::vec(any::<u8>(), 17),
         ) {
-            let step = Step { width, at, deed: Deed::Get };
+            let step = Step { width, at, action: FieldOperation::Get };
             let number = width.wrap(new.into());
             let mut text = before.clone();
             step.write(&mut text, number);

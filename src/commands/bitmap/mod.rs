@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use self::range::{Span, Unit};
 use super::core::across::KeyByKey;
-use super::core::call::{Call, Cursor};
+use super::core::call::{Call, Cursor, int, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
@@ -195,19 +195,12 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     let Some(text) = view.string(call.arg(1))? else {
         return Ok(Reply::Int(if set { -1 } else { 0 }));
     };
-    let args = call.cursor(3).rest();
-    if args.len() > 3 {
-        return Err(SYNTAX.into());
-    }
+    call.cursor(6).finish()?;
     let mut args = call.cursor(3);
-    let start = if args.rest().is_empty() {
-        0
-    } else {
-        args.expect_int()?
-    };
+    let start = args.next_arg().map_or(Ok(0), |start| int(start))?;
     let end = args.next_arg();
     let unit = unit(&mut args)?;
-    let end = end.map(|end| super::core::call::int(end)).transpose()?;
+    let end = end.map(|end| int(end)).transpose()?;
     let Some(span) = Span::of(text.len(), start, end, unit) else {
         return Ok(Reply::Int(-1));
     };
@@ -250,9 +243,7 @@ impl Operation {
             ("ANDOR", Self::AndOr),
             ("ONE", Self::One),
         ];
-        all.into_iter()
-            .find(|(word, _)| name.eq_ignore_ascii_case(word.as_bytes()))
-            .map(|(_, operation)| operation)
+        keyword(name, &all)
     }
 
     /// Applies the operation to strings of any length. Shorter strings are padded with zeros.

@@ -307,27 +307,14 @@ fn info(call: &Call, view: &mut View) -> Answer {
     } else {
         int_reply(header.scaling.expansion)
     };
+    let capacity = header.total(|layer| layer.capacity);
+    let size = FILTER_BYTES + header.total(|layer| LAYER_BYTES + layer.bytes);
+    let (filters, items) = (header.layers.len(), header.total(|layer| layer.items));
     let mut figures = [
-        (
-            "CAPACITY",
-            "Capacity",
-            int_reply(header.total(|layer| layer.capacity)),
-        ),
-        (
-            "SIZE",
-            "Size",
-            int_reply(FILTER_BYTES + header.total(|layer| LAYER_BYTES + layer.bytes)),
-        ),
-        (
-            "FILTERS",
-            "Number of filters",
-            int_reply(header.layers.len()),
-        ),
-        (
-            "ITEMS",
-            "Number of items inserted",
-            int_reply(header.total(|layer| layer.items)),
-        ),
+        ("CAPACITY", "Capacity", int_reply(capacity)),
+        ("SIZE", "Size", int_reply(size)),
+        ("FILTERS", "Number of filters", int_reply(filters)),
+        ("ITEMS", "Number of items inserted", int_reply(items)),
         ("EXPANSION", "Expansion rate", expansion),
     ]
     .into_iter();

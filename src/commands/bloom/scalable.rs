@@ -210,8 +210,8 @@ impl Filter<'_, Draft<'_>> {
             .capacity
             .checked_mul(last.scaling.expansion.into())?;
         let shape = BloomLayer::new(capacity, last.shape.error / 2.0)?;
-        let room = MAX_BLOOM_BYTES.checked_sub(self.header()?.total(|layer| layer.bytes))?;
-        Layer::after(Some(last), last.scaling, shape).filter(|_| shape.bytes <= room)
+        let space_left = MAX_BLOOM_BYTES.checked_sub(self.header()?.total(|layer| layer.bytes))?;
+        Layer::after(Some(last), last.scaling, shape).filter(|_| shape.bytes <= space_left)
     }
 
     /// Loads a `BF.SCANDUMP` chunk. `cursor` is the chunk's end offset plus one.

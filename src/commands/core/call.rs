@@ -70,6 +70,12 @@ pub(crate) fn keyword<T: Copy>(arg: &[u8], keywords: &[(&str, T)]) -> Option<T> 
     found.map(|(_, value)| *value)
 }
 
+/// Returns whether `arg` equals one of `keywords`, ignoring case.
+pub(crate) fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
+    let mut keywords = keywords.iter();
+    keywords.any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
+}
+
 /// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
 pub(crate) fn int_reply(count: impl TryInto<i64>) -> Reply {
     Reply::Int(count.try_into().unwrap_or(i64::MAX))

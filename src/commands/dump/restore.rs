@@ -8,7 +8,6 @@ use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
 use crate::commands::bloom::restore_filter;
 use crate::commands::core::call::Call;
-
 use crate::commands::core::errors::{Answer, BAD_FORMAT, CommandError, SYNTAX, invalid_expire};
 use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
@@ -133,7 +132,7 @@ fn bounded_items(
     mut payload: DumpPayload,
     key: &[u8],
 ) -> impl Iterator<Item = Result<Item, CommandError>> {
-    let (mut room, mut growth) = (MAX_STRING_BYTES, HEADROOM.growth());
+    let (mut space_left, mut growth) = (MAX_STRING_BYTES, HEADROOM.growth());
     let mut group = 0;
     let mut consumer = 0;
     std::iter::from_fn(move || payload.next_item().transpose()).map(move |item| {
@@ -155,7 +154,7 @@ fn bounded_items(
             Item::Message { producer, name, .. } => 2 * (producer.len() + name.len()),
             _ => 0,
         };
-        room = room
+        space_left = space_left
             .checked_sub(ROW_BYTES + key.len() + size)
             .ok_or(TOO_LARGE)?;
         growth.measure()?;

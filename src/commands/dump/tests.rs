@@ -169,7 +169,7 @@ fn dump_resolves_concurrent_writes_as_reads_do() {
         let mut other = TestReplica::new(2);
         let mut copy = TestReplica::new(3);
         other.run(there);
-        other.tell(&mut one);
+        other.send_to(&mut one);
         let encoded = one
             .view(Db(0), |view| encode_key(view, b"k", None))
             .unwrap()

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::core::call::{Call, Cursor, int, int_reply};
+use super::core::call::{Call, Cursor, above_zero, int, int_reply};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::host::Host;
@@ -145,24 +145,19 @@ fn get(call: &Call, view: &mut View) -> Answer {
 /// Builds the reply fields of `DYNAMO.GET` from a row's versions.
 fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, Reply); 4] {
     let visible = Visible::of(cell.versions(), now);
+    let (value, siblings, runs) = match visible {
+        Some(visible) => (
+            value_of(kind, visible.text().whole().clone()),
+            siblings(&visible, kind),
+            runs(cell),
+        ),
+        None => (Reply::Nil, Reply::array([]), Reply::array([])),
+    };
     [
         ("context", Reply::bulk(context)),
-        (
-            "value",
-            visible.as_ref().map_or(Reply::Nil, |visible| {
-                value_of(kind, visible.text().whole().clone())
-            }),
-        ),
-        (
-            "siblings",
-            visible
-                .as_ref()
-                .map_or(Reply::Array(Vec::new()), |visible| siblings(visible, kind)),
-        ),
-        (
-            "runs",
-            visible.map_or(Reply::Array(Vec::new()), |_| runs(cell)),
-        ),
+        ("value", value),
+        ("siblings", siblings),
+        ("runs", runs),
     ]
 }
 
@@ -262,9 +257,9 @@ fn siblings(visible: &Visible, kind: Kind) -> Reply {
 
 fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> Reply {
     let expires = visible.deadline_of(version, value).ms().map_or(-1, signed);
-    let said = [("value", value_of(kind, value.data.whole().clone()))];
+    let data = [("value", value_of(kind, value.data.whole().clone()))];
     let ends = [("expires", Reply::Int(expires))];
-    Reply::map(said.into_iter().chain(named(version)).chain(ends))
+    Reply::map(data.into_iter().chain(named(version)).chain(ends))
 }
 
 /// Lists the subtotal of each run of a counter: a sequence of increments, identified by its first dot.
@@ -389,7 +384,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         let (cell, now) = (of.cell(draft, key)?, draft.now());
         let left =
             Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
-        return Ok(int_reply(left as u64));
+        return Ok(int_reply(left));
     }
     let context = open(draft, key, call.arg(at + 1))?;
     draft.remove_with_context(key, &context)?;
@@ -401,7 +396,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
     // A counter that was only ever incremented has no base value, but counts as one value.
     let left =
         Visible::of(cell.versions(), now).map_or(0, |visible| visible.values().count().max(1));
-    Ok(int_reply(left as u64))
+    Ok(int_reply(left))
 }
 
 /// Verifies and decodes a client's causal context. `-` and the empty string mean the empty context.
@@ -493,11 +488,7 @@ fn replicas(arg: &Bytes) -> Result<Option<u8>, CommandError> {
     if arg.as_ref() == b"-" {
         return Ok(None);
     }
-    let number = int(arg)
-        .ok()
-        .and_then(|number| u8::try_from(number).ok())
-        .filter(|number| *number > 0);
-    number.map(Some).ok_or(
+    above_zero(arg).map(Some).ok_or(
         "ERR a quorum is a number of replicas from 1 to 255, or - for the database's default"
             .into(),
     )

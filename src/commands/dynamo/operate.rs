@@ -113,7 +113,7 @@ fn scrub(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let which = rest.next_arg().map(partition).transpose()?;
-    rest.finish().map_err(|_| SYNTAX)?;
+    rest.finish()?;
     answer(host, OperatorRequest::Terms(which))
 }
 
@@ -189,18 +189,11 @@ fn hot(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let count = rest
-        .next_arg()
-        .map(|arg| parse_i64(arg).and_then(|count| usize::try_from(count).ok()));
+    let count = rest.next_arg();
     rest.finish()?;
-    answer(
-        host,
-        OperatorRequest::Slow(
-            count
-                .unwrap_or(Some(DEFAULT_SLOW))
-                .ok_or("ERR count should be 0 or greater")?,
-        ),
-    )
+    let count = count.map_or(Some(DEFAULT_SLOW), |arg| parse_i64(arg)?.try_into().ok());
+    let count = count.ok_or("ERR count should be 0 or greater")?;
+    answer(host, OperatorRequest::Slow(count))
 }
 
 pub(in crate::commands) fn answer(host: &dyn Host, asked: OperatorRequest) -> Answer {

@@ -357,7 +357,7 @@ pub(crate) fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
 }
 
 /// Parses the count of `SRANDMEMBER` or `HRANDFIELD`. A negative count allows repetition.
-pub(crate) fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
+fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     let count = within_signs(arg)?;
     Ok(if count < 0 {
         Draw::Any(count.unsigned_abs())

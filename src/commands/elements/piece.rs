@@ -95,10 +95,10 @@ mod tests {
         one.run("HINCRBY h n 1");
         one.run("HINCRBY h n 1");
         assert_eq!(words(one.run("HKEYS h")), ["zeta", "alpha", "mid", "n"]);
-        one.tell(&mut other);
+        one.send_to(&mut other);
         other.now += 10;
         other.run("HSET h beta 4");
-        other.tell(&mut one);
+        other.send_to(&mut one);
         for side in [&mut one, &mut other] {
             assert_eq!(
                 words(side.run("HKEYS h")).last().map(String::as_str),
@@ -143,10 +143,10 @@ mod tests {
         let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         one.run("HSET h f first");
         one.run("HSET h f second");
-        one.tell(&mut other);
+        one.send_to(&mut other);
         other.run("HPEXPIRE h 100 FIELDS 1 f");
         one.run("HSET h f third");
-        other.tell(&mut one);
+        other.send_to(&mut one);
         one.now += 200;
         assert_eq!(words(one.run("HVALS h")), ["third"]);
     }

@@ -7,23 +7,7 @@ use crate::commands::core::when::When;
 use crate::model::{Draft, View};
 use crate::resp::Reply;
 
-pub(super) fn expire(call: &Call, draft: &mut Draft) -> Answer {
-    expire_as(call, draft, When::EX)
-}
-
-pub(super) fn pexpire(call: &Call, draft: &mut Draft) -> Answer {
-    expire_as(call, draft, When::PX)
-}
-
-pub(super) fn expireat(call: &Call, draft: &mut Draft) -> Answer {
-    expire_as(call, draft, When::EXAT)
-}
-
-pub(super) fn pexpireat(call: &Call, draft: &mut Draft) -> Answer {
-    expire_as(call, draft, When::PXAT)
-}
-
-fn expire_as(call: &Call, draft: &mut Draft, when: When) -> Answer {
+pub(super) fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let key = call.arg(1);
     let conditions = Conditions::parse(call.cursor(3))?;
     let time = when.time(call.arg(2), draft.now(), call.spec)?;

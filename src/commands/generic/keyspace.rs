@@ -21,10 +21,6 @@ pub(super) fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandE
     Err(format!("ERR value is out of range, value must between {least} and {most}").into())
 }
 
-pub(super) fn randomkey(_: &Call, _: &Session) -> Asked {
-    Ok(ClusterCall::RandomKey)
-}
-
 pub(super) fn keys(call: &Call, _: &Session) -> Asked {
     Ok(ClusterCall::Keys(call.arg(1).clone()))
 }
@@ -58,10 +54,6 @@ pub(super) fn scan(call: &Call, _: &Session) -> Asked {
         kind,
         count,
     })
-}
-
-pub(super) fn dbsize(_: &Call, _: &Session) -> Asked {
-    Ok(ClusterCall::DbSize)
 }
 
 pub(super) fn flushdb(call: &Call, session: &Session) -> Asked {

@@ -13,10 +13,11 @@ use super::core::errors::{Answer, NO_SUCH_KEY};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::Events;
 use super::core::spec::{
-    ClusterFn, Combine, Flags, Group, Handler, KeySearch, Keys, Reach, ReadFn, Spec, WriteFn,
+    ClusterCall, ClusterFn, Combine, Flags, Group, Handler, KeySearch, Keys, Reach, ReadFn, Spec,
+    WriteFn,
 };
+use super::core::when::When;
 use super::dump;
-use super::help::help;
 use crate::base::kind::Kind;
 use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
@@ -57,22 +58,22 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RO"]]),
-    write("EXPIRE", "key seconds [NX | XX | GT | LT]", expire::expire)
+    write("EXPIRE", "key seconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::EX))
         .doc("Sets a key's time to live in seconds.", "1.0.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
-    write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", expire::pexpire)
+    write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::PX))
         .doc("Sets a key's time to live in milliseconds.", "2.6.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
-    write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", expire::expireat)
+    write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::EXAT))
         .doc("Sets a key's expiry as a Unix time in seconds.", "1.2.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
-    write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", expire::pexpireat)
+    write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::PXAT))
         .doc("Sets a key's expiry as a Unix time in milliseconds.", "2.6.0", "O(1)")
         .flags(FAST)
         .access(&[&["RW", "update"]])
@@ -144,7 +145,7 @@ pub const TABLE: &[Spec] = &[
         .doc("Exchanges the keys of two databases.", "4.0.0", "O(N), N the number of keys and elements in both")
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),
-    cluster("RANDOMKEY", "", keyspace::randomkey)
+    cluster("RANDOMKEY", "", |_, _| Ok(ClusterCall::RandomKey))
         .doc("Returns a random key of the database.", "1.0.0", "O(1)")
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
@@ -161,7 +162,7 @@ pub const TABLE: &[Spec] = &[
         )
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
-    server("DBSIZE", "", keyspace::dbsize)
+    server("DBSIZE", "", |_, _| Ok(ClusterCall::DbSize))
         .doc("Counts the keys of the database.", "1.0.0", "O(P), P the number of partitions")
         .flags(Flags::READONLY.and(FAST))
         .categories(&["keyspace"])
@@ -232,38 +233,27 @@ const CONNECTION: &[&str] = &["connection"];
 const TO_ALL: &[&str] = &["request_policy:all_shards", "response_policy:agg_min"];
 
 const OBJECT: &[Spec] = &[
-    object("ENCODING", object::encoding)
-        .doc(
-            "Returns the encoding that Redis would use for a value.",
-            "2.2.3",
-            "O(1)",
-        )
-        .tips(&["nondeterministic_output"]),
-    object("FREQ", object::freq)
-        .doc(
-            "Returns a key's logarithmic access frequency; requires an LFU maxmemory-policy.",
-            "4.0.0",
-            "O(1)",
-        )
-        .tips(&["nondeterministic_output"]),
-    Spec::new("HELP", "", Group::Generic, Handler::Node(help))
-        .of("OBJECT")
-        .doc("Lists the subcommands.", "6.2.0", "O(1)")
-        .flags(Flags::LOADING.and(Flags::STALE)),
-    object("IDLETIME", object::idletime)
-        .doc(
-            "Returns how many seconds ago a key was last used.",
-            "2.2.3",
-            "O(1)",
-        )
-        .tips(&["nondeterministic_output"]),
-    object("REFCOUNT", object::refcount)
-        .doc(
-            "Returns the reference count that Redis would report for a value.",
-            "2.2.3",
-            "O(1)",
-        )
-        .tips(&["nondeterministic_output"]),
+    object("ENCODING", object::encoding).doc(
+        "Returns the encoding that Redis would use for a value.",
+        "2.2.3",
+        "O(1)",
+    ),
+    object("FREQ", object::freq).doc(
+        "Returns a key's logarithmic access frequency; requires an LFU maxmemory-policy.",
+        "4.0.0",
+        "O(1)",
+    ),
+    super::help::spec("OBJECT", Group::Generic, "6.2.0"),
+    object("IDLETIME", object::idletime).doc(
+        "Returns how many seconds ago a key was last used.",
+        "2.2.3",
+        "O(1)",
+    ),
+    object("REFCOUNT", object::refcount).doc(
+        "Returns the reference count that Redis would report for a value.",
+        "2.2.3",
+        "O(1)",
+    ),
 ];
 
 const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
@@ -287,6 +277,7 @@ const fn object(name: &'static str, run: ReadFn) -> Spec {
         .of("OBJECT")
         .keys(Keys::at(2))
         .access(&[&["RO"]])
+        .tips(&["nondeterministic_output"])
         .no_touch()
 }
 
@@ -313,25 +304,20 @@ fn kind(call: &Call, view: &mut View) -> Answer {
 }
 
 fn rename(call: &Call, draft: &mut Draft) -> Answer {
-    rename_over(call, draft, |_, _| Ok(true)).map(|_| Reply::ok())
+    rename_over(call, draft, true).map(|_| Reply::ok())
 }
 
 fn renamenx(call: &Call, draft: &mut Draft) -> Answer {
-    rename_over(call, draft, |draft, key| Ok(!draft.exists(key)?))
-        .map(|done| Reply::Int(done.into()))
+    rename_over(call, draft, false).map(|done| Reply::Int(done.into()))
 }
 
-/// Renames a key if `may` accepts the target, and returns whether it did. Renaming an existing key to itself does nothing.
-fn rename_over(
-    call: &Call,
-    draft: &mut Draft,
-    may: impl Fn(&mut Draft, &[u8]) -> Result<bool, Fault>,
-) -> Result<bool, super::CommandError> {
+/// Renames a key, and returns whether it did. Renaming an existing key to itself does nothing.
+fn rename_over(call: &Call, draft: &mut Draft, replace: bool) -> Result<bool, super::CommandError> {
     let (key, new) = (call.arg(1), call.arg(2));
     if !draft.exists(key)? {
         return Err(NO_SUCH_KEY.into());
     }
-    if key == new || !may(draft, new)? {
+    if key == new || !replace && draft.exists(new)? {
         return Ok(false);
     }
     draft.rename(key, new)?;

@@ -173,9 +173,7 @@ fn each(call: &Call, view: &mut View, none: Reply, show: impl Fn(Point) -> Reply
 }
 
 fn geodist(call: &Call, view: &mut View) -> Answer {
-    if call.args.len() > 5 {
-        return Err(SYNTAX.into());
-    }
+    call.cursor(5).finish()?;
     let metres = call.args.get(4).map_or(Ok(1.0), unit)?;
     let held = view.open(call.arg(1), Kind::Zset)?;
     let one = score(view, call.arg(1), held, call.arg(2))?;

@@ -330,12 +330,8 @@ impl Asked {
             .order
             .or((self.count > 0 && !self.any).then_some(Order::Nearest));
         match order {
-            Some(Order::Nearest) => {
-                found.sort_by(|one: &Found, other| one.far.total_cmp(&other.far))
-            }
-            Some(Order::Farthest) => {
-                found.sort_by(|one: &Found, other| other.far.total_cmp(&one.far))
-            }
+            Some(Order::Nearest) => found.sort_by(|one, other| one.far.total_cmp(&other.far)),
+            Some(Order::Farthest) => found.sort_by(|one, other| other.far.total_cmp(&one.far)),
             None => {}
         }
         if self.count > 0 {

@@ -219,8 +219,8 @@ mod tests {
         let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
         one.run("PFADD seen a b c");
         other.run("PFADD seen c d");
-        one.tell(&mut other);
-        other.tell(&mut one);
+        one.send_to(&mut other);
+        other.send_to(&mut one);
         for side in [&mut one, &mut other] {
             assert_eq!(side.cell("seen").versions().len(), 2);
             assert_eq!(side.run("PFCOUNT seen"), Reply::Int(4));
@@ -228,7 +228,7 @@ mod tests {
         }
         assert_eq!(one.run("PFADD seen e"), Reply::Int(1));
         assert_eq!(one.cell("seen").versions().len(), 1);
-        one.tell(&mut other);
+        one.send_to(&mut other);
         assert_eq!(other.run("PFCOUNT seen"), Reply::Int(5));
     }
 
@@ -238,7 +238,7 @@ mod tests {
         other.run("SET seen word");
         one.now += 1000;
         one.run("PFADD seen a b c");
-        other.tell(&mut one);
+        other.send_to(&mut one);
         assert_eq!(one.cell("seen").versions().len(), 2);
         assert_eq!(one.run("PFCOUNT seen"), Reply::Int(3));
     }

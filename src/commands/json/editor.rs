@@ -30,7 +30,7 @@ pub(super) fn fits_at(depth: usize, value: &Json) -> bool {
 pub(super) struct Editor<'a, 'd> {
     pub(crate) document: Document<'a, Draft<'d>>,
     renewed: BTreeSet<Address>,
-    room: usize,
+    space_left: usize,
 }
 
 impl<'a, 'd> Editor<'a, 'd> {
@@ -55,7 +55,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         Ok(Editor {
             document,
             renewed: BTreeSet::new(),
-            room: MAX_STRING_BYTES,
+            space_left: MAX_STRING_BYTES,
         })
     }
 
@@ -166,7 +166,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         };
         let data = encode(value, ordinal, next_ordinal);
         let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
-        self.room = self.room.checked_sub(bytes).ok_or(TOO_LARGE)?;
+        self.space_left = self.space_left.checked_sub(bytes).ok_or(TOO_LARGE)?;
         self.document.effort.growth.measure()?;
         rows.push((address.clone(), data));
         match value {

@@ -79,7 +79,7 @@ proptest! {
         let mut sides = [TestReplica::new(1), TestReplica::new(2)];
         act(&mut sides[0], 'o', &before);
         let [one, other] = &mut sides;
-        one.tell(other);
+        one.send_to(other);
         for (round, (ones, others, first)) in rounds.iter().enumerate() {
             let common = list(one);
             prop_assert_eq!(&common, &list(other));
@@ -87,11 +87,11 @@ proptest! {
             let put = [act(one, names[0], ones), act(other, names[1], others)];
             let had = &[list(one), list(other)];
             if *first {
-                one.tell(other);
-                other.tell(one);
+                one.send_to(other);
+                other.send_to(one);
             } else {
-                other.tell(one);
-                one.tell(other);
+                other.send_to(one);
+                one.send_to(other);
             }
             let merged = list(one);
             prop_assert_eq!(&merged, &list(other));

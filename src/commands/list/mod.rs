@@ -20,8 +20,8 @@ use super::core::call::{Call, keyword};
 use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
+use super::elements::cardinality;
 use crate::base::kind::Kind;
-use crate::commands::elements::cardinality;
 use crate::model::Became;
 
 pub(crate) use inner::{at_index, replace};

@@ -99,7 +99,7 @@ mod tests {
         let before = cluster(&[(0, 99, 0), (100, 199, 1), (200, 299, 2), (300, 16383, 1)]);
         let now = cluster(&[(0, 149, 0), (150, 299, 2), (300, 399, 0), (400, 16383, 2)]);
         let Some(Reply::Push(parts)) = notice(&before, &now, &Session::default(), 7) else {
-            panic!("nothing is said")
+            panic!("expected a notification")
         };
         let moved = |to: &str, slots: &str| {
             Reply::array(["h:2", to, slots].map(|text| Reply::bulk(text.to_owned())))
@@ -125,8 +125,8 @@ mod tests {
             before.clone(),
             cluster(&[(0, 99, 1), (100, 200, 0), (201, 16383, 2)]),
         ] {
-            let said = notice(&before, &now, &Session::default(), 7);
-            assert_eq!(said, None, "{now:?}");
+            let sent = notice(&before, &now, &Session::default(), 7);
+            assert_eq!(sent, None, "{now:?}");
         }
     }
 }

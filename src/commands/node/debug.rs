@@ -190,12 +190,11 @@ mod tests {
         let mut bench = Bench::new();
         for (value, allowed) in [("no", false), ("yes", true), ("local", true)] {
             bench.host.debug = value;
-            let check = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host);
+            let check = admits(&TABLE[0], &bench.session, &bench.host);
             assert_eq!(check.is_ok(), allowed, "{value}");
         }
         bench.session.addr = "10.0.0.1:5".into();
-        let refused = check_allowed("DEBUG", "enable-debug-command", &bench.session, &bench.host)
-            .unwrap_err();
+        let refused = admits(&TABLE[0], &bench.session, &bench.host).unwrap_err();
         let Reply::Error(text) = refused.into_reply() else {
             panic!("an error")
         };

@@ -9,7 +9,7 @@ use super::acl;
 use super::info::{self, OWN_VERSION};
 use super::{command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
 use crate::base::version::redis_version;
-use crate::commands::core::call::{Call, int_reply};
+use crate::commands::core::call::{Call, int_reply, is_one_of};
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
@@ -219,16 +219,8 @@ fn background_rewrite(_: &Call, _: &Session, _: &dyn Host) -> Answer {
 /// Runs `SHUTDOWN`. As in Redis, success sends no reply, because clients treat any reply as a failure.
 fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let options = &call.args[1..];
-    let asked = |word: &str| {
-        options
-            .iter()
-            .any(|option| option.eq_ignore_ascii_case(word.as_bytes()))
-    };
-    let is_known = |option: &Bytes| {
-        SHUTDOWN
-            .iter()
-            .any(|word| option.eq_ignore_ascii_case(word.as_bytes()))
-    };
+    let asked = |name| options.iter().any(|option| is_one_of(option, &[name]));
+    let is_known = |option: &Bytes| is_one_of(option, &SHUTDOWN);
     let contradicts = (asked("ABORT") && options.len() > 1) || (asked("SAVE") && asked("NOSAVE"));
     if contradicts || !options.iter().all(is_known) {
         return Err(SYNTAX.into());

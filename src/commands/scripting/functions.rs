@@ -2,7 +2,7 @@
 
 use super::{AboutScripts, RUNS, Script, ScriptCall};
 use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, is_one_of};
 use crate::commands::core::errors::{CommandError, misused};
 pub(crate) use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
@@ -142,13 +142,7 @@ fn delete(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     match call.args.get(2..) {
         None | Some([]) => asked(AboutFunctions::Flush),
-        Some([how])
-            if [&b"sync"[..], b"async"]
-                .iter()
-                .any(|known| how.eq_ignore_ascii_case(known)) =>
-        {
-            asked(AboutFunctions::Flush)
-        }
+        Some([how]) if is_one_of(how, &["SYNC", "ASYNC"]) => asked(AboutFunctions::Flush),
         Some([_]) => Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".into()),
         Some(_) => Err(misused(call)),
     }
@@ -158,24 +152,14 @@ fn list(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let mut cursor = call.cursor(2);
     let mut pattern = None;
     let mut with_code = false;
-    while !cursor.rest().is_empty() {
+    while let [word, ..] = cursor.rest() {
         if !with_code && cursor.take("withcode") {
             with_code = true;
         } else if pattern.is_none() && cursor.take("libraryname") {
-            pattern = Some(
-                cursor
-                    .next_arg()
-                    .ok_or("ERR library name argument was not given")?
-                    .clone(),
-            );
+            let name = cursor.next_arg().cloned();
+            pattern = Some(name.ok_or("ERR library name argument was not given")?);
         } else {
-            let word = String::from_utf8_lossy(
-                cursor
-                    .rest()
-                    .first()
-                    .map(|word| &word[..])
-                    .unwrap_or_default(),
-            );
+            let word = String::from_utf8_lossy(word);
             return Err(format!("ERR Unknown argument {word}").into());
         }
     }

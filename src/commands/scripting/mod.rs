@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::core::call::Call;
+use super::core::call::{Call, is_one_of};
 use super::core::errors::CommandError;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
@@ -201,10 +201,7 @@ fn exists(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     match call.args.get(2..) {
         None | Some([]) => {}
-        Some([how])
-            if [&b"sync"[..], b"async"]
-                .iter()
-                .any(|known| how.eq_ignore_ascii_case(known)) => {}
+        Some([how]) if is_one_of(how, &["SYNC", "ASYNC"]) => {}
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
     Ok(ClusterCall::Scripts(AboutScripts::Flush))

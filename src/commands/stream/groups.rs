@@ -156,7 +156,7 @@ mod tests {
     fn entriesread_is_capped_at_the_number_of_entries_added() {
         let mut replica = TestReplica::new(1);
         replica.run("XADD s 1-0 f v");
-        let mut told = |line: &str| {
+        let mut progress_after = |line: &str| {
             assert_eq!(replica.run(line), Reply::ok(), "{line}");
             let Reply::Array(groups) = replica.run("XINFO GROUPS s") else {
                 panic!("groups")
@@ -174,13 +174,16 @@ mod tests {
         };
         let [none, one] = [0, 1].map(|number| Some(Reply::Int(number)));
         assert_eq!(
-            told("XGROUP CREATE s g 0 ENTRIESREAD 7"),
+            progress_after("XGROUP CREATE s g 0 ENTRIESREAD 7"),
             [one.clone(), one.clone()]
         );
         assert_eq!(
-            told("XGROUP CREATE s h $ ENTRIESREAD 7"),
+            progress_after("XGROUP CREATE s h $ ENTRIESREAD 7"),
             [one.clone(), none]
         );
-        assert_eq!(told("XGROUP SETID s h 0 ENTRIESREAD 7"), [one.clone(), one]);
+        assert_eq!(
+            progress_after("XGROUP SETID s h 0 ENTRIESREAD 7"),
+            [one.clone(), one]
+        );
     }
 }

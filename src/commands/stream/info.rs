@@ -191,8 +191,7 @@ fn pending_of(
         {
             let owner = Some(Reply::Bulk(pending.consumer.unwrap_or_default()))
                 .filter(|_| consumer.is_none());
-            let [delivered, times] =
-                [pending.delivered, pending.times].map(|number| int_reply(number));
+            let [delivered, times] = [pending.delivered, pending.times].map(int_reply);
             shown.push(Reply::array(
                 [id.reply()]
                     .into_iter()

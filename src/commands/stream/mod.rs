@@ -175,64 +175,49 @@ pub const TABLE: &[Spec] = &[
 ];
 
 const GROUPS: &[Spec] = &[
-    write(
+    xgroup(
         "CREATE",
         "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
         groups::create,
     )
-    .of("XGROUP")
     .doc("Creates a consumer group.", "5.0.0", "O(1)")
     .flags(Flags::DENYOOM)
-    .keys(SECOND)
     .access(&[&["RW", "insert"]])
-    .events(Events::Edits("xgroup-create"))
-    .mark(Mark::Bookkeeping),
-    write(
+    .events(Events::Edits("xgroup-create")),
+    xgroup(
         "CREATECONSUMER",
         "key group consumer",
         groups::create_consumer,
     )
-    .of("XGROUP")
     .doc("Creates a consumer in a group.", "6.2.0", "O(1)")
     .flags(Flags::DENYOOM)
-    .keys(SECOND)
     .access(&[&["RW", "insert"]])
-    .events(Events::Edits("xgroup-createconsumer"))
-    .mark(Mark::Bookkeeping),
-    write("DELCONSUMER", "key group consumer", groups::delete_consumer)
-        .of("XGROUP")
+    .events(Events::Edits("xgroup-createconsumer")),
+    xgroup("DELCONSUMER", "key group consumer", groups::delete_consumer)
         .doc(
             "Removes a consumer and its pending entries from a group.",
             "5.0.0",
             "O(N), N the number of the consumer's pending entries",
         )
-        .keys(SECOND)
         .access(&[&["RW", "delete"]])
-        .events(Events::Edits("xgroup-delconsumer"))
-        .mark(Mark::Bookkeeping),
-    write("DESTROY", "key group", groups::destroy)
-        .of("XGROUP")
+        .events(Events::Edits("xgroup-delconsumer")),
+    xgroup("DESTROY", "key group", groups::destroy)
         .doc(
             "Removes a consumer group.",
             "5.0.0",
             "O(N), N the number of entries pending",
         )
-        .keys(SECOND)
         .access(&[&["RW", "delete"]])
-        .events(Events::Edits("xgroup-destroy"))
-        .mark(Mark::Bookkeeping),
+        .events(Events::Edits("xgroup-destroy")),
     help("XGROUP", Group::Stream, "5.0.0"),
-    write(
+    xgroup(
         "SETID",
         "key group <id | $> [ENTRIESREAD entries-read]",
         groups::set_id,
     )
-    .of("XGROUP")
     .doc("Sets the last delivered id of a group.", "5.0.0", "O(1)")
-    .keys(SECOND)
     .access(&[&["RW", "update"]])
-    .events(Events::Edits("xgroup-setid"))
-    .mark(Mark::Bookkeeping),
+    .events(Events::Edits("xgroup-setid")),
 ];
 
 const INFO: &[Spec] = &[
@@ -272,6 +257,13 @@ const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
 
 const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Stream, Handler::Write(run)).keys(Keys::FIRST)
+}
+
+const fn xgroup(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
+    write(name, syntax, run)
+        .of("XGROUP")
+        .keys(SECOND)
+        .mark(Mark::Bookkeeping)
 }
 
 const fn container(name: &'static str, children: &'static [Spec]) -> Spec {

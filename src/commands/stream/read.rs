@@ -321,7 +321,7 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
 /// Appends the idle time and previous delivery count to an entry, for `CLAIM`.
 fn with_history(mut entry: Reply, idle: u64, times: u64) -> Reply {
     if let Reply::Array(parts) = &mut entry {
-        parts.extend([idle, times].map(|number| int_reply(number)));
+        parts.extend([idle, times].map(int_reply));
     }
     entry
 }

@@ -1,5 +1,7 @@
 //! Stream tests that need long command sequences.
 
+use std::ops::ControlFlow;
+
 use super::opened::Opened;
 use super::*;
 use crate::commands::harness::TestReplica;
@@ -144,11 +146,11 @@ fn concurrent_idempotency_records_deduplicate_and_are_later_evicted() {
     let add = |side: &mut TestReplica, name: u32| side.run(&format!("XADD s IDMP p {name} * f v"));
     one.run("XADD s 1 f v");
     one.run("XCFGSET s IDMP-MAXSIZE 3");
-    one.tell(&mut other);
+    one.send_to(&mut other);
     other.now += 5;
     let own: Vec<Reply> = (0..9).map(|name| add(&mut one, name)).collect();
     let foreign = add(&mut other, 100);
-    other.tell(&mut one);
+    other.send_to(&mut one);
     assert_eq!(
         [add(&mut one, 8), add(&mut one, 100)],
         [own[8].clone(), foreign]

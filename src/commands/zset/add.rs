@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, is_one_of};
 use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use crate::commands::elements::name_of;
 use crate::model::Draft;
@@ -145,10 +145,7 @@ pub(crate) fn added(call: &Call) -> &'static str {
 
 pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
     // Redis parses `ZINCRBY` like `ZADD`, so an option name in place of the increment is a syntax error.
-    if ["NX", "XX", "GT", "LT", "CH", "INCR"]
-        .iter()
-        .any(|option| call.arg(2).eq_ignore_ascii_case(option.as_bytes()))
-    {
+    if is_one_of(call.arg(2), &["NX", "XX", "GT", "LT", "CH", "INCR"]) {
         return Err(SYNTAX.into());
     }
     let by = parse_f64(call.arg(2)).ok_or(NOT_A_FLOAT)?;
