@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{BAD_FOOTER, BAD_FORMAT, encode_key};
+use super::{BAD_FOOTER, encode_key};
 use crate::base::crc64::crc64;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
+use crate::commands::core::errors::BAD_FORMAT;
 use crate::commands::harness::TestReplica;
 use crate::resp::Reply;
 
@@ -168,7 +169,7 @@ fn dump_resolves_concurrent_writes_as_reads_do() {
         let mut other = TestReplica::new(2);
         let mut copy = TestReplica::new(3);
         other.run(there);
-        other.tell(&mut one);
+        other.send_to(&mut one);
         let encoded = one
             .view(Db(0), |view| encode_key(view, b"k", None))
             .unwrap()

@@ -3,9 +3,9 @@
 use super::group::{Consumer, ConsumerGroup};
 use super::id::Id;
 use super::log::Log;
+use super::no_such_group;
 use super::opened::Opened;
-use super::{no_such_group, signed};
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, misused};
 use crate::model::Draft;
 use crate::resp::Reply;
@@ -130,9 +130,7 @@ pub(super) fn delete_consumer(call: &Call, draft: &mut Draft) -> Answer {
     if stream.consumer(draft, &group, name)?.is_none() {
         return Ok(Reply::Int(0));
     }
-    Ok(Reply::Int(signed(
-        stream.remove_consumer(draft, &group, name)?,
-    )))
+    Ok(int_reply(stream.remove_consumer(draft, &group, name)?))
 }
 
 /// Opens a stream and its consumer group, failing if either is missing.
@@ -158,7 +156,7 @@ mod tests {
     fn entriesread_is_capped_at_the_number_of_entries_added() {
         let mut replica = TestReplica::new(1);
         replica.run("XADD s 1-0 f v");
-        let mut told = |line: &str| {
+        let mut progress_after = |line: &str| {
             assert_eq!(replica.run(line), Reply::ok(), "{line}");
             let Reply::Array(groups) = replica.run("XINFO GROUPS s") else {
                 panic!("groups")
@@ -176,13 +174,16 @@ mod tests {
         };
         let [none, one] = [0, 1].map(|number| Some(Reply::Int(number)));
         assert_eq!(
-            told("XGROUP CREATE s g 0 ENTRIESREAD 7"),
+            progress_after("XGROUP CREATE s g 0 ENTRIESREAD 7"),
             [one.clone(), one.clone()]
         );
         assert_eq!(
-            told("XGROUP CREATE s h $ ENTRIESREAD 7"),
+            progress_after("XGROUP CREATE s h $ ENTRIESREAD 7"),
             [one.clone(), none]
         );
-        assert_eq!(told("XGROUP SETID s h 0 ENTRIESREAD 7"), [one.clone(), one]);
+        assert_eq!(
+            progress_after("XGROUP SETID s h 0 ENTRIESREAD 7"),
+            [one.clone(), one]
+        );
     }
 }
