@@ -37,12 +37,12 @@ pub struct Health {
     /// The node counts in quorums: it has lost no acknowledged write, and its store has not failed (see rule 6 (amnesia)).
     pub votes: bool,
     /// Which writes the node's store accepts. Only probes and `status` use this field; a 0.2.0 node neither sends nor reads it.
-    pub room: DiskRoom,
+    pub room: FreeSpaceLevel,
 }
 
 /// Which writes a node's store accepts, given its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DiskRoom {
+pub enum FreeSpaceLevel {
     /// The store accepts all writes.
     #[default]
     Enough,
@@ -57,7 +57,7 @@ impl Health {
     pub const WELL: Health = Health {
         ready: true,
         votes: true,
-        room: DiskRoom::Enough,
+        room: FreeSpaceLevel::Enough,
     };
 
     pub fn put(&self, out: &mut impl BufMut) {
@@ -71,9 +71,9 @@ impl Health {
             ready: bits & 1 != 0,
             votes: bits & 2 != 0,
             room: match (bits >> 2) & 3 {
-                0 => DiskRoom::Enough,
-                1 => DiskRoom::Short,
-                _ => DiskRoom::Full,
+                0 => FreeSpaceLevel::Enough,
+                1 => FreeSpaceLevel::Short,
+                _ => FreeSpaceLevel::Full,
             },
         })
     }

@@ -12,7 +12,7 @@ pub(crate) mod outlook;
 pub(crate) mod slots;
 pub(crate) mod view;
 
-pub(crate) use detector::{Detector, DiskRoom, Doubt, Opinion};
+pub(crate) use detector::{Detector, Doubt, FreeSpaceLevel, Opinion};
 pub use detector::{Health, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub(crate) use member::{

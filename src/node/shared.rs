@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::NodeOptions;
 use super::resign::Resignation;
 use crate::base::id::{NodeId, Partition, Region};
-use crate::cluster::{ClusterView, DiskRoom, Health};
+use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::env::Env;
 use crate::peer::{Request, Response};
 use crate::replica::{Intake, Replica};
@@ -153,11 +153,11 @@ impl NodeCore {
             && !self.replica().identity().is_amnesiac();
         let intake = self.replica().intake();
         let room = if intake.takes(Intake::Leaving) {
-            DiskRoom::Enough
+            FreeSpaceLevel::Enough
         } else if intake.takes(Intake::Removals) {
-            DiskRoom::Short
+            FreeSpaceLevel::Short
         } else {
-            DiskRoom::Full
+            FreeSpaceLevel::Full
         };
         Health {
             ready: self.is_ready(),

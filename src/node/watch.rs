@@ -241,6 +241,24 @@ impl Liveness {
             .all(|id| !view.is_live(id) || detector.has_asked(id, now))
     }
 
+    /// Waits for a condition that depends only on the view and on the pings received.
+    pub(crate) async fn wait_until(&self, is_met: impl Fn() -> bool) {
+        loop {
+            let (pinged, changed) = (
+                self.watch.pinged.notified(),
+                self.core.coordinator.standing_changed(),
+            );
+            if is_met() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = pinged => {}
+                () = changed => {}
+            }
+        }
+    }
+
     /// Whether the liveness of some peer is still unknown after startup. Acting before then, this node would claim every
     /// partition and depose the real coordinators.
     pub(super) fn is_discovering_peers(&self) -> bool {

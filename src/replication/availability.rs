@@ -9,7 +9,7 @@ use super::Coordinator;
 use super::quorum::Need;
 use super::step::entry::is_weak;
 use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::{ClusterView, DiskRoom, Health};
+use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
 
 /// How a region can be read or written, from worst to best.
@@ -129,8 +129,8 @@ impl Coordinator {
             _ => Health::default(),
         };
         let votes = |node: NodeId| health(node).votes;
-        let stores = |node: NodeId| votes(node) && health(node).room != DiskRoom::Full;
-        let has_space = |node: NodeId| health(node).room == DiskRoom::Enough;
+        let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
+        let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
         let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
         // A step waits for a reachable majority of owners instead of using stand-ins, even if those owners cannot store anything.
         let is_stuck =

@@ -149,7 +149,7 @@ impl CoordinatorCore {
     }
 
     /// Resolves at the first change of the view or of this node's authority after this call.
-    pub(super) fn standing_changed(&self) -> Notified<'_> {
+    pub(crate) fn standing_changed(&self) -> Notified<'_> {
         self.standing_changed.notified()
     }
 

@@ -142,6 +142,12 @@ impl Store for ClosableStore {
         self.with(|store| Ok(store.damage())).unwrap_or_default()
     }
 
+    fn await_flushes(&self, timeout: Duration) {
+        if let Some(store) = self.inner.load_full() {
+            store.await_flushes(timeout);
+        }
+    }
+
     fn begin_flush(&self) {
         if let Some(store) = self.inner.load().as_ref() {
             store.begin_flush();

@@ -320,19 +320,11 @@ async fn discover_peers(
     links.first_attempts(current, introduction).await;
     let node = current.get();
     if node.is_isolated() && discovery::search(introduction, &node).await {
-        let met = async {
-            while node.is_isolated() {
-                sleep(CHECK_INTERVAL).await;
-            }
-        };
+        let met = node.liveness.wait_until(|| !node.is_isolated());
         let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
     }
     node.gossip.ping_all().await;
-    let known = async {
-        while !node.liveness.is_known_to_all() {
-            sleep(CHECK_INTERVAL).await;
-        }
-    };
+    let known = node.liveness.wait_until(|| node.liveness.is_known_to_all());
     // A peer that cannot reach this node will not be waited for.
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }

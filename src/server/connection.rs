@@ -225,7 +225,7 @@ impl Connection {
             };
             let read = match waited {
                 Some(waited) => waited,
-                None if self.session.hears() => self.read_or_push(&mut stream).await,
+                None if self.session.receives_pushes() => self.read_or_push(&mut stream).await,
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };

@@ -194,7 +194,7 @@ impl Handover {
 
 /// Returns false for subscribers, monitors and blocked clients, which stay until the node stops.
 fn may_move(state: &ClientState) -> bool {
-    !state.session.hears() && state.unblock.is_none()
+    !state.session.receives_pushes() && state.unblock.is_none()
 }
 
 /// Formats `host:port` for the client's library, or returns `None` if it cannot parse the address. For IPv6, some libraries need

@@ -8,7 +8,7 @@ use super::Server;
 use super::observe::facts::flag;
 use crate::base::id::NodeId;
 use crate::cluster::view::Standing;
-use crate::cluster::{DiskRoom, Subject};
+use crate::cluster::{FreeSpaceLevel, Subject};
 use crate::node::Node;
 use crate::replication::availability::Availability;
 
@@ -123,7 +123,9 @@ impl Server {
             match refusals.get(&member.id) {
                 Some(why) if !live => Some(format!("the link to {name} is refused ({why})")),
                 None if !live => Some(format!("{name} is unreachable")),
-                _ if health.room != DiskRoom::Enough => Some(format!("{name} takes no writes")),
+                _ if health.room != FreeSpaceLevel::Enough => {
+                    Some(format!("{name} takes no writes"))
+                }
                 _ => (!health.votes).then(|| format!("{name} is recovering its data")),
             }
         };

@@ -263,12 +263,10 @@ async fn flush_wal(node: &Node) {
     if !node.replica().intake().takes(Intake::All) {
         return;
     }
-    let (store, began) = (node.replica().store().clone(), Instant::now());
+    let store = node.replica().store().clone();
     let flush = move || {
         store.begin_flush();
-        while store.usage().flushes_pending > 0 && began.elapsed() < SCRUB_FLUSH_TIMEOUT {
-            std::thread::sleep(CHECK_INTERVAL / 10);
-        }
+        store.await_flushes(SCRUB_FLUSH_TIMEOUT);
     };
     blocking(&**node.coordinator.env(), flush).await;
 }

@@ -59,9 +59,9 @@ plants! {
     /// A forwarded command with an unknown outcome is reported as unsent, so it is retried.
     RetriedBlindly,
     /// A deposed coordinator receives success instead of a rejection.
-    DeposedUnheard,
+    DeposedNotReceived,
     /// A conditional write that conflicts with an unseen version is reported as successful.
-    ConflictUnheard,
+    ConflictNotReceived,
     /// Every claim of a coordinator term is granted.
     ClaimsGrantedBlindly,
     /// Coordinator terms are not persisted across restarts.
@@ -89,7 +89,7 @@ plants! {
     /// A database flush also covers future writes.
     ClearReachesTooFar,
     /// A database flush is acknowledged but not applied.
-    ClearUnheard,
+    ClearNotReceived,
     /// An owner acknowledges a request to pull data from a stand-in without pulling it.
     PulledInWordOnly,
     /// A replica writes a patch over zeros instead of over its base.
@@ -117,11 +117,11 @@ plants! {
     /// A node that has lost data counts in quorums.
     AmnesiaIgnored,
     /// A score increment is replicated as the resulting absolute score.
-    ScoresToldAsValues,
+    ScoresSentAsValues,
     /// The score index of sorted sets is not written to disk.
     PlacesForgotten,
     /// Expiry times of hash fields are not replicated.
-    EndsUntold,
+    DeadlinesNotSent,
     /// `WAIT` counts replicas that lack the write.
     WaitBelievesAll,
     /// A page of a scan misses a key.
@@ -129,13 +129,13 @@ plants! {
     /// Partitions switch owners before the new owners have copied them.
     HeldInWordOnly,
     /// Members are assumed to use a layout that they have not received.
-    LayoutUnheard,
+    LayoutNotReceived,
     /// During an ownership change, writes need no quorum of the new owners.
-    NewOwnersUntold,
+    NewOwnersSkipped,
     /// An old owner deletes a partition as soon as the layout change starts.
     FormerOwnersForget,
     /// A removed node is treated as a member and is not notified of its removal.
-    RemovedHeard,
+    RemovedNodeAccepted,
     /// All databases use the highest replication factor, regardless of their quorum sizes.
     OneNForAll,
     /// Anti-entropy skips databases that have fewer owners than their partition.
@@ -190,7 +190,7 @@ impl Plant {
                     .for_each(|(_, change)| change.superseded.clear());
             }
             (
-                Plant::ScoresToldAsValues,
+                Plant::ScoresSentAsValues,
                 Request::Delta(
                     DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
                 ),
@@ -208,7 +208,7 @@ impl Plant {
                 *range = 0..range.len()
             }
             (
-                Plant::EndsUntold,
+                Plant::DeadlinesNotSent,
                 Request::Delta(
                     DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
                 ),
@@ -239,7 +239,7 @@ impl Plant {
                     members.hold(id, &left);
                 }
             }
-            (Plant::LayoutUnheard, Request::Cluster(ClusterRequest::Members(members))) => {
+            (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(members))) => {
                 for id in members.taking_part().incarnations.into_keys() {
                     members.advance(id, true);
                 }
@@ -293,7 +293,7 @@ impl Plant {
                 Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
             ) if chance < 25 => Some(Response::Done),
             (
-                Plant::ClearUnheard,
+                Plant::ClearNotReceived,
                 Request::Delta(
                     DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
                 ),
@@ -321,7 +321,7 @@ impl Plant {
             (Plant::WaitBelievesAll, Request::Delta(DeltaRequest::Has { .. })) => {
                 Some(Response::Done)
             }
-            (Plant::NewOwnersUntold, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
+            (Plant::NewOwnersSkipped, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
                 let view = node.coordinator.view().load();
                 let at = delta.region;
                 (view.holds(at) && !view.owns_region(at)).then_some(Response::Done)
@@ -330,7 +330,7 @@ impl Plant {
                 forget_what_moves(node);
                 None
             }
-            (Plant::LayoutUnheard, Request::Cluster(ClusterRequest::Members(theirs)))
+            (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(theirs)))
                 if chance < 90 =>
             {
                 node.members.learn(&Membership {
@@ -347,7 +347,7 @@ impl Plant {
     pub(crate) fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
         let is_reached =
-            self != Plant::RemovedHeard || members.present().any(|member| member.id == from);
+            self != Plant::RemovedNodeAccepted || members.present().any(|member| member.id == from);
         let other = members
             .present()
             .map(|member| member.id)
@@ -373,8 +373,8 @@ impl Plant {
                 Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
                 it @ Response::Refused(_),
             )
-            | (Plant::DeposedUnheard, _, it @ Response::Deposed(_))
-            | (Plant::ConflictUnheard, _, it @ Response::Conflict)
+            | (Plant::DeposedNotReceived, _, it @ Response::Deposed(_))
+            | (Plant::ConflictNotReceived, _, it @ Response::Conflict)
             | (
                 Plant::AmnesiaIgnored,
                 Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
@@ -383,10 +383,10 @@ impl Plant {
                 *it = Response::Done;
             }
             (Plant::AmnesiaIgnored, _, Response::Pong { health, .. }) => health.votes = true,
-            (Plant::RemovedHeard, _, Response::Members(theirs)) => {
+            (Plant::RemovedNodeAccepted, _, Response::Members(theirs)) => {
                 drop(asker.member().map(|own| theirs.members.insert(own.id, own)));
             }
-            (Plant::LayoutUnheard, _, Response::Members(theirs)) => {
+            (Plant::LayoutNotReceived, _, Response::Members(theirs)) => {
                 theirs.layouts = asker.membership().layouts
             }
             (Plant::SyncIgnoresDeletions, _, Response::Snapshot(snapshot)) => {
@@ -534,7 +534,7 @@ impl Plant {
                 stands_in && sloppy && crashes + cuts > 0
             }
             // With a single owner, no other replica can supply the data that the new owner missed.
-            Plant::HeldInWordOnly | Plant::LayoutUnheard | Plant::NewOwnersUntold
+            Plant::HeldInWordOnly | Plant::LayoutNotReceived | Plant::NewOwnersSkipped
                 if config.owners() == 1 =>
             {
                 config.operators.count > 0 && strict
@@ -544,7 +544,7 @@ impl Plant {
             Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
             Plant::JoinKeepsWeight => config.operators.count > 0 && ambushes > 0,
             Plant::CommandsWithoutEnd => cuts + config.faults.pauses > 0,
-            Plant::RemovedHeard => {
+            Plant::RemovedNodeAccepted => {
                 config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0
             }
             _ if !config.shows_much() => false,
@@ -554,8 +554,8 @@ impl Plant {
             Plant::PauseUnnoticed => config.faults.pauses > 0,
             Plant::LeaseKeptOverLayouts => config.operators.count > 0 && cuts + ambushes > 0,
             Plant::HeldInWordOnly
-            | Plant::LayoutUnheard
-            | Plant::NewOwnersUntold
+            | Plant::LayoutNotReceived
+            | Plant::NewOwnersSkipped
             | Plant::FormerOwnersForget => {
                 config.operators.count > 0 && strict && cuts + ambushes > 0
             }
@@ -568,15 +568,15 @@ impl Plant {
             Plant::DiskLies => power_cuts && crashes > 0 && config.sync == SyncPolicy::Always,
             Plant::StandInCountsAsOwner => stands_in && strict && cuts + ambushes > 0,
             Plant::ClearReachesTooFar => config.flushes,
-            Plant::ClearUnheard => config.flushes && strict && ambushes > 0,
+            Plant::ClearNotReceived => config.flushes && strict && ambushes > 0,
             Plant::RefusalIsConsent => strict && sick_disks && ambushes > 0,
             // Double counting matters only if W > 2: the coordinator and one peer already make two.
             Plant::CountedTwice => config.write_quorum() > 2 && strict && cuts + ambushes > 0,
             Plant::SupersededForgotten
             | Plant::AcknowledgedUnapplied
             | Plant::SilenceIsConsent
-            | Plant::DeposedUnheard
-            | Plant::ConflictUnheard
+            | Plant::DeposedNotReceived
+            | Plant::ConflictNotReceived
             | Plant::ClaimsGrantedBlindly
             | Plant::TermsForgotten
             | Plant::RowsUnasked
@@ -612,7 +612,7 @@ impl Plant {
     pub fn is_about_collections(self) -> bool {
         matches!(
             self,
-            Plant::ScoresToldAsValues | Plant::PlacesForgotten | Plant::EndsUntold
+            Plant::ScoresSentAsValues | Plant::PlacesForgotten | Plant::DeadlinesNotSent
         )
     }
 

@@ -285,6 +285,10 @@ impl Store for DiskStore {
         self.dir.damage().clone()
     }
 
+    fn await_flushes(&self, timeout: Duration) {
+        self.shared.await_backlog(0, timeout);
+    }
+
     fn begin_flush(&self) {
         let mut writer = self.shared.wal.writer();
         let has_space = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
@@ -409,11 +413,16 @@ impl Shared {
     /// waiting after `QUIET` if flushes never catch up.
     fn await_flushes_for_staged(&self) {
         let most = self.options.segments_waiting.saturating_sub(2);
+        self.await_backlog(most, STAGED_FLUSH_WAIT);
+    }
+
+    /// Blocks until at most `most` segments wait for their flush.
+    fn await_backlog(&self, most: usize, timeout: Duration) {
         let must_wait = || self.rows.read().sealed.len() > most && self.alive().is_ok();
         if must_wait() {
             let mut writer = self.wal.writer();
             self.flushed
-                .wait_while_for(&mut writer, |_| must_wait(), STAGED_FLUSH_WAIT);
+                .wait_while_for(&mut writer, |_| must_wait(), timeout);
         }
     }
 

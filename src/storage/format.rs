@@ -633,7 +633,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .ends_with("has data format 7; this program knows up to 4"),
+                .ends_with("has data format 7; this program knows up to 5"),
             "{error}"
         );
     }

@@ -312,6 +312,9 @@ pub trait Store: Send + Sync + 'static {
     /// Starts flushing the current WAL segment to tables even though it is not full.
     fn begin_flush(&self) {}
 
+    /// Blocks until no full segment of the write-ahead log waits for its flush, or until the timeout.
+    fn await_flushes(&self, _timeout: std::time::Duration) {}
+
     /// Returns whether a buffered write would proceed without waiting for a flush, and may thus run on a network thread.
     fn is_ready(&self) -> bool {
         true

@@ -129,7 +129,10 @@ fn a_coordinator_creates_siblings_only_if_it_ignores_being_deposed() {
         })
     };
     assert_eq!(
-        [is_replaced(None), is_replaced(Some(Plant::DeposedUnheard))],
+        [
+            is_replaced(None),
+            is_replaced(Some(Plant::DeposedNotReceived))
+        ],
         [true, false]
     );
 }

@@ -36,7 +36,7 @@ fn proof(plant: Plant) -> Proof {
         Plant::RefusalIsConsent => Scenario(quorums::an_owner_refuses),
         Plant::CountedTwice => Scenario(quorums::one_of_four_owners_answers),
         Plant::BatchUnapplied => Both(quorums::one_owner_acknowledges_many_writes),
-        Plant::ClearUnheard => Both(quorums::the_coordinator_dies_after_a_flush),
+        Plant::ClearNotReceived => Both(quorums::the_coordinator_dies_after_a_flush),
         Plant::OneNForAll => Both(quorums::a_sole_owner_dies),
         Plant::AddressTakenForMember => Both(quorums::an_owner_returns_at_the_address_of_another),
         Plant::RowsWithoutDeletions => Scenario(deposal::a_deposed_coordinator_reads),
@@ -44,8 +44,8 @@ fn proof(plant: Plant) -> Proof {
         Plant::WipeUnnoticed | Plant::AmnesiaIgnored => Both(amnesia::an_owner_loses_its_disk),
         Plant::BootUnnoticed => Scenario(amnesia::an_owner_loses_unsynced_writes),
 
-        Plant::DeposedUnheard => Scenario(deposal::both_coordinators_grant_a_lock),
-        Plant::ConflictUnheard => Scenario(deposal::a_late_write_precedes_a_conditional_one),
+        Plant::DeposedNotReceived => Scenario(deposal::both_coordinators_grant_a_lock),
+        Plant::ConflictNotReceived => Scenario(deposal::a_late_write_precedes_a_conditional_one),
         Plant::ClaimsGrantedBlindly => Scenario(deposal::a_deposed_coordinator_deletes),
         Plant::TermsForgotten => Scenario(deposal::the_granter_of_a_term_restarts),
         Plant::TwoCoordinators => Both(deposal::both_coordinators_increment),
@@ -60,10 +60,10 @@ fn proof(plant: Plant) -> Proof {
         Plant::HeldInWordOnly | Plant::FormerOwnersForget => {
             Both(ownership::the_next_owner_cannot_pull)
         }
-        Plant::NewOwnersUntold => Both(ownership::an_owner_dies_once_it_was_pulled_from),
-        Plant::LayoutUnheard => Both(ownership::an_owner_does_not_hear_that_it_was_replaced),
+        Plant::NewOwnersSkipped => Both(ownership::an_owner_dies_once_it_was_pulled_from),
+        Plant::LayoutNotReceived => Both(ownership::an_owner_does_not_hear_that_it_was_replaced),
         Plant::OrderAloneUnpulled => Scenario(ownership::a_database_gets_more_owners),
-        Plant::RemovedHeard => Both(ownership::a_paused_node_is_removed),
+        Plant::RemovedNodeAccepted => Both(ownership::a_paused_node_is_removed),
 
         Plant::SupersededForgotten
         | Plant::AcknowledgedUnapplied
@@ -88,9 +88,9 @@ fn proof(plant: Plant) -> Proof {
         | Plant::BatchTorn
         | Plant::NotesForgotten
         | Plant::DotsReused
-        | Plant::ScoresToldAsValues
+        | Plant::ScoresSentAsValues
         | Plant::PlacesForgotten
-        | Plant::EndsUntold
+        | Plant::DeadlinesNotSent
         | Plant::WaitBelievesAll
         | Plant::ScansCutShort
         | Plant::FewerOwnersUncompared

@@ -101,7 +101,7 @@ pub(crate) enum Return {
     /// Merge with the original causal history, as from a replica. Data deleted since the backup stays deleted.
     AsItWas,
     /// Restore as new writes, skipping existing keys.
-    Anew,
+    Missing,
     /// Restore as new writes, overwriting existing keys.
     Replace,
     /// Restore only ACL users, overwriting existing users and recreating deleted ones.

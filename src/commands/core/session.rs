@@ -261,7 +261,7 @@ impl Session {
     }
 
     /// Returns whether the connection receives pushes from subscriptions or `MONITOR`.
-    pub(crate) fn hears(&self) -> bool {
+    pub(crate) fn receives_pushes(&self) -> bool {
         self.monitors || self.subscribed.any()
     }
 

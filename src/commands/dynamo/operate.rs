@@ -145,10 +145,10 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     };
     while let Some(word) = rest.next_arg() {
         match (&word.to_ascii_uppercase()[..], restore.how) {
-            (b"MISSING" | b"ANEW", Return::AsItWas) => restore.how = Return::Anew,
+            (b"MISSING" | b"ANEW", Return::AsItWas) => restore.how = Return::Missing,
             (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
             (b"USERS", Return::AsItWas) => restore.how = Return::Users,
-            (b"MATCH", Return::Anew | Return::Replace) if restore.pattern.is_none() => {
+            (b"MATCH", Return::Missing | Return::Replace) if restore.pattern.is_none() => {
                 restore.pattern = Some(rest.expect()?.clone());
             }
             (b"PARTIAL", _) => restore.partial = true,
@@ -279,11 +279,11 @@ pub(in crate::commands) mod tests {
             ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
             (
                 "DYNAMO RESTORE nightly_1 anew",
-                restore(Return::Anew, false),
+                restore(Return::Missing, false),
             ),
             (
                 "DYNAMO RESTORE nightly_1 missing partial",
-                restore(Return::Anew, true),
+                restore(Return::Missing, true),
             ),
             (
                 "DYNAMO.BACKUPS refresh",

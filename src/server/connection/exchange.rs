@@ -81,7 +81,7 @@ impl Connection {
                 return Err(End::AfterReply);
             }
             let idle = self.server.settings.config().timeout;
-            let idle = idle.filter(|_| !self.session.hears() && !self.is_blocked());
+            let idle = idle.filter(|_| !self.session.receives_pushes() && !self.is_blocked());
             match idle {
                 Some(idle) => timeout(idle, self.go_on(stream))
                     .await
@@ -386,7 +386,7 @@ impl Connection {
     /// The output buffer limit of the client's class.
     fn limit(&self) -> OutputLimit {
         let config = self.server.settings.config();
-        if self.session.hears() {
+        if self.session.receives_pushes() {
             config.pubsub_output_limit
         } else {
             config.output_limit

@@ -50,15 +50,15 @@ pub fn suits(plant: Plant, config: &SimConfig) -> bool {
         _ if config.contended => false,
         Plant::SilenceIsConsent
         | Plant::BatchUnapplied
-        | Plant::ClearUnheard
+        | Plant::ClearNotReceived
         | Plant::OneNForAll
         | Plant::WipeUnnoticed
         | Plant::AmnesiaIgnored => is_ambushed(config) && config.operators.count == 0,
         Plant::HeldInWordOnly
-        | Plant::LayoutUnheard
-        | Plant::NewOwnersUntold
+        | Plant::LayoutNotReceived
+        | Plant::NewOwnersSkipped
         | Plant::FormerOwnersForget
-        | Plant::RemovedHeard
+        | Plant::RemovedNodeAccepted
         | Plant::LeaseKeptOverLayouts => is_ambushed(config) && config.nodes > config.owners(),
         Plant::PauseUnnoticed => is_lively(config) && faults.crashes + faults.cuts == 0,
         Plant::SupersededForgotten
