@@ -605,9 +605,9 @@ const TLS: &[Directive] = &[
     ),
     ours("cluster-port-tls", PORT_TLS, "auto", Live)
         .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: each client chooses."),
-    ours("sentinel-port-tls", PORT_TLS, "auto", Live).doc("TLS on sentinel-port, with the values of cluster-port-tls."),
+    ours("sentinel-port-tls", PORT_TLS, "auto", Live).doc("TLS on sentinel-port. Accepts the same values as cluster-port-tls."),
     ours("admin-port-tls", PORT_TLS, "auto", Live)
-        .doc("HTTPS on admin-port, with the values of cluster-port-tls. Certificates of clients are not asked for."),
+        .doc("HTTPS on admin-port, which accepts the same values as cluster-port-tls. Certificates of clients are not asked for."),
     ours("tls-cert-file", SettingKind::Text, "", Live)
         .doc("This node's certificate and its chain, in PEM. All files for TLS are read again when they change."),
     ours("tls-key-file", SettingKind::Text, "", Live).doc("The key of tls-cert-file, in PEM."),

@@ -26,7 +26,7 @@ const RECLAIM_PAUSES: (Duration, Duration) =
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
 const TURNS_TO_CHECKPOINT: u32 = 240;
-const WARM_UP_RETRY: Duration = Duration::from_secs(1);
+const WARM_UP_RETRY: Duration = Duration::from_secs(10);
 /// Purge iterations between two attempts to collect range tombstones.
 const TURNS_TO_FORGET: u32 = 10;
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
@@ -235,7 +235,7 @@ impl Chores {
             match blocking(&*self.core.env, move || replica.checkpoints().warm_up()).await {
                 Some(Ok(_)) => {}
                 Some(Err(fault)) => {
-                    tracing::debug!(%fault, "cannot load keys into the cache");
+                    tracing::warn!("Cannot load some keys into the cache, retrying: {fault}");
                     sleep(WARM_UP_RETRY).await;
                 }
                 None => return,

@@ -15,9 +15,9 @@ use super::cache::pending::PendingRows;
 use super::cache::ranks::Ranks;
 use super::checkpoint::CheckpointState;
 use super::data_size::DataSize;
+use super::expiry_index::{ExpiryIndex, end_of};
 use super::identity::ActorIncarnation;
 use super::long_work::{Effort, Stop};
-use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
@@ -456,6 +456,7 @@ impl RegionState {
     pub(crate) fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
+        self.is_miscounted = false;
         self.size.hide_all();
         self.expiry_index = ExpiryIndex::default();
         self.ranks = RefCell::default();

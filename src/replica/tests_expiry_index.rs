@@ -224,7 +224,7 @@ fn expiry_index_returns_only_expired_keys_up_to_the_limit() {
 
 #[test]
 fn expiry_index_tracks_two_keys_with_the_same_token_and_deadline() {
-    let mut ends = super::super::reclaim::expiry_index::ExpiryIndex::default();
+    let mut ends = super::super::expiry_index::ExpiryIndex::default();
     let token = crate::ring::slot::Token::MAX;
     ends.moved(token, None, Some(5));
     ends.moved(token, None, Some(5));

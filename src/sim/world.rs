@@ -633,7 +633,7 @@ impl World {
     pub(super) fn member(&self, at: usize, incarnation: u64) -> Member {
         Member {
             id: self.id(at),
-            incarnation: incarnation,
+            incarnation,
             name: format!("n{at}"),
             host: HOST.into(),
             port: 1,

@@ -11,7 +11,7 @@ use super::CheckpointState;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_i128, put_signed, put_varint};
 use crate::causality::{Cell, Stamp};
 use crate::replica::data_size::DataSize;
-use crate::replica::reclaim::expiry_index::{ExpiryIndex, ExpirySum, end_of};
+use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, end_of};
 use crate::replica::region::{RegionState, count_changes, leaf_of};
 use crate::ring::partition::Partitions;
 use crate::storage::tree::{BRANCHES, HashTree, LEAVES};

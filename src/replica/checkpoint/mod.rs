@@ -25,8 +25,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::derived::{DerivedState, EntryWriter};
 use super::cache::row_cache::decode;
+use super::expiry_index::end_of;
 use super::read::row_bounds;
-use super::reclaim::expiry_index::end_of;
 use super::region::{RegionState, tokens_of_leaf};
 use super::{Intake, Replica, ReplicaOpenError};
 use crate::base::codec::{DecodeError, Reader};

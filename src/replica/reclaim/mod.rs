@@ -1,6 +1,5 @@
 //! Reclaims space: finds expired keys, purges deleted rows, drops regions after handoff, and trims in-memory indexes.
 
-pub(super) mod expiry_index;
 pub(super) mod forget;
 pub(super) mod shedding;
 pub(super) mod sweep;

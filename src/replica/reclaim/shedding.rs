@@ -9,9 +9,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Reclaimer;
-use super::expiry_index::{DEADLINE_BYTES, end_of};
 use crate::base::id::Region;
 use crate::model::{Fault, RowKey};
+use crate::replica::expiry_index::{DEADLINE_BYTES, end_of};
 use crate::replica::region::{leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
