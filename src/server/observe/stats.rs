@@ -109,10 +109,6 @@ impl CommandStats {
 }
 
 impl Stats {
-    #[expect(
-        clippy::new_without_default,
-        reason = "it is built from the command tables, which is worth saying"
-    )]
     pub fn new() -> Self {
         let specs: Vec<&'static Spec> = everything().collect();
         Stats {

@@ -9,12 +9,12 @@ use crate::fuzz::harness::{News, TestReplica};
 fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
     let [mut first, mut second] = [1, 2].map(TestReplica::new);
     run(&mut first, before);
-    first.tell(&mut second);
+    first.send_to(&mut second);
     second.now += 1000;
     run(&mut first, one);
     run(&mut second, other);
-    first.tell(&mut second);
-    second.tell(&mut first);
+    first.send_to(&mut second);
+    second.send_to(&mut first);
     [first, second]
 }
 
@@ -97,7 +97,7 @@ fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [
     for _ in 0..16 {
         let (replica, received) = &mut replicas[rng.below(3) as usize];
         if rng.chance(0.3) {
-            replica.hear(&log[*received..]);
+            replica.receive(&log[*received..]);
             *received = log.len();
         }
         command(&mut rng, replica);
@@ -106,10 +106,10 @@ fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [
     let ([mut late, mut copy], mut twice) =
         ([4, 5].map(TestReplica::new), [&log[..], &log].concat());
     rng.shuffle(&mut twice);
-    late.hear(&twice);
+    late.receive(&twice);
     let payload = dump(&mut late);
     for (replica, received) in &mut replicas {
-        replica.hear(&log[*received..]);
+        replica.receive(&log[*received..]);
         assert_eq!(dump(replica), payload, "seed {seed}");
     }
     if let Some(payload) = payload {
