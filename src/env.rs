@@ -38,7 +38,7 @@ pub trait Env: Send + Sync + 'static {
     /// Spawns a background task, which ends when the node does.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
-    /// Runs work that blocks on the disk or takes long, off the threads that serve sockets; resolves when it is done.
+    /// Runs disk I/O or long computation on a background thread. The future resolves when the work is done.
     fn block(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
     /// Moves the current thread's other tasks to another thread. Long-running work calls this to avoid starving them.
@@ -54,7 +54,7 @@ pub trait Env: Send + Sync + 'static {
 }
 
 impl dyn Env {
-    /// Drops something large off the threads that serve sockets.
+    /// Frees a large value on a background thread, so that it does not delay the I/O threads.
     pub(crate) fn drop_aside(&self, large: impl Send + 'static) {
         drop(self.block(Box::new(move || drop(large))));
     }

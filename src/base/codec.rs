@@ -1,4 +1,4 @@
-//! Bytes for disk and wire: variable-length integers, length-prefixed bytes, and a reader that never trusts a length.
+//! The binary encoding for disk and network: variable-length integers, length-prefixed bytes, and a bounds-checked reader.
 //!
 //! Numbers of fixed width are big-endian, so that encoded keys sort as their numbers do.
 
@@ -59,7 +59,7 @@ pub(crate) fn put_signed(out: &mut impl BufMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-/// Appends a wide signed number, 16 bytes big-endian.
+/// Appends an `i128` as 16 big-endian bytes.
 pub(crate) fn put_i128(out: &mut impl BufMut, value: i128) {
     out.put_i128(value);
 }
@@ -70,8 +70,7 @@ pub fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Reads values off the front of a buffer. Every length is checked against what is there before anything is taken;
-/// byte fields are slices of the buffer, not copies.
+/// Decodes values from the front of a buffer, checking each length first. Byte fields are zero-copy slices of the buffer.
 #[derive(Debug, Clone)]
 pub struct Reader(Bytes);
 
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_buffer_is_truncation_not_an_allocation() {
+    fn a_length_beyond_the_buffer_fails_as_truncated_without_allocating() {
         let mut out = Vec::new();
         put_varint(&mut out, u64::MAX);
         assert_eq!(Reader::new(out.into()).bytes(), Err(DecodeError::Truncated));

@@ -81,7 +81,7 @@ pub struct EvictionRules {
 }
 
 impl EvictionRules {
-    /// Whether the size of the data has to be watched.
+    /// Returns whether an eviction policy or `max-data` is set, so that the size of the data must be monitored.
     pub(crate) fn is_on(&self) -> bool {
         self.policy.is_some() || self.max_data.is_some()
     }

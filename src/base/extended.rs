@@ -9,13 +9,13 @@
 
 use std::fmt;
 
-/// Bits of a mantissa.
+/// The number of bits in the mantissa.
 const BITS: u32 = 64;
 
-/// Exponent of the last bit of the smallest numbers.
+/// The minimum binary exponent, for a number represented as `integer mantissa · 2^exponent`.
 const LEAST_EXPONENT: i64 = -16_445;
 
-/// Exponent of the last bit of the largest numbers.
+/// The maximum binary exponent, for a number represented as `integer mantissa · 2^exponent`.
 const GREATEST_EXPONENT: i64 = 16_384 - BITS as i64;
 
 /// A number overflows with more digits than this before the point, and underflows with more zeros after it.
@@ -30,7 +30,7 @@ pub(crate) struct Extended {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Magnitude {
-    /// `mantissa · 2^exponent`; the mantissa's highest bit is set unless the exponent is the least.
+    /// `mantissa · 2^exponent`. The mantissa's highest bit is set unless the number is subnormal or zero.
     Finite {
         mantissa: u64,
         exponent: i64,
@@ -95,7 +95,7 @@ impl Extended {
         self.magnitude != Magnitude::Infinite
     }
 
-    /// The sum, rounded to the nearest, ties to even; `None` for infinities of both signs.
+    /// Returns the sum, rounded to nearest with ties to even, or `None` for infinities of opposite signs.
     #[allow(
         clippy::should_implement_trait,
         reason = "not total: there is no not-a-number to answer"
@@ -170,8 +170,7 @@ impl Extended {
     }
 }
 
-/// 17 digits after the point, exact and then rounded to the nearest, ties to even; zeros at the end are left off, and
-/// there is neither exponent nor negative zero.
+/// Prints 17 decimal places, rounded to nearest with ties to even, without trailing zeros, exponent or negative zero.
 impl fmt::Display for Extended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = if self.negative { "-" } else { "" };
@@ -261,7 +260,7 @@ fn shift_right_sticky(value: u128, places: u32) -> u128 {
     }
 }
 
-/// A float literal as C's `strtod` takes it, without what Redis refuses: spaces and not-a-number.
+/// A float literal in the syntax of C's `strtod`, except for spaces and NaN, which Redis rejects.
 pub(super) enum Literal<'a> {
     Infinity {
         negative: bool,
@@ -320,7 +319,7 @@ impl<'a> Decimal<'a> {
         self.digits().all(|digit| digit == b'0')
     }
 
-    /// The number as `mantissa · 2^exponent`, with a mantissa long enough to be rounded once; `None` far out of range.
+    /// Converts to `mantissa · 2^exponent` with enough extra bits for correct rounding. Returns `None` far out of range.
     fn binary(&self) -> Option<(u128, i64)> {
         let significant = self.digits().skip_while(|&digit| digit == b'0').count();
         if significant == 0 {
@@ -443,7 +442,7 @@ fn hexadecimal(text: &[u8]) -> Option<(u128, i64)> {
     Some((mantissa, exponent))
 }
 
-/// A natural number of any size, 32 bits a limb, lowest first; just what reading and printing need.
+/// An arbitrary-precision unsigned integer in little-endian 32-bit limbs, for parsing and printing floats.
 #[derive(Default)]
 struct Natural(Vec<u32>);
 
@@ -639,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_go_to_the_even_neighbour() {
+    fn rounding_breaks_ties_to_even() {
         let half = parse("0x1p-1");
         assert_eq!(
             parse("18446744073709551615").add(half).unwrap(),

@@ -1,18 +1,18 @@
 //! Glob patterns as Redis matches them, in `KEYS`, `SCAN`, `PSUBSCRIBE`, `CONFIG GET` and ACL.
 //!
-//! `*` any bytes · `?` one byte · `[abc]`, `[a-z]`, `[^a-z]` one byte of a class · `\` takes the next byte as it is.
-//! Redis' oddities are kept, since clients meet them: a class that does not end takes all that follows, `[^` alone
-//! matches any byte, ranges compare bytes as signed, `*` does not match the empty text.
+//! `*` matches any bytes, `?` one byte, and `[abc]`, `[a-z]` or `[^a-z]` one byte of a class; `\` escapes the next byte. Redis'
+//! quirks are kept: an unclosed class extends to the end of the pattern, `[^` alone matches any byte, ranges compare bytes as
+//! signed, and `*` does not match the empty string.
 //!
-//! No recursion, and never more work than length of pattern times length of text: the pattern comes from a client, and
-//! twice already (CVE-2022-36021, CVE-2024-31228) such a pattern stopped Redis.
+//! Matching is iterative and takes O(pattern length × text length) time. Patterns come from clients, and have caused denial of
+//! service in Redis (CVE-2022-36021, CVE-2024-31228).
 
 /// Returns whether all of `text` matches `pattern`. `KEYS` and `SCAN` treat `*` specially: see [`is_everything`].
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     search(pattern, text, Case::Kept)
 }
 
-/// As [`matches()`], without regard to the case of ASCII letters (but for those escaped inside a class, as in Redis).
+/// Like [`matches()`], but ignores ASCII case. As in Redis, escaped letters inside a class stay case-sensitive.
 pub(crate) fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
     search(pattern, text, Case::Ignored)
 }
@@ -79,7 +79,7 @@ fn one(pattern: &[u8], byte: u8, case: Case) -> Option<&[u8]> {
     }
 }
 
-/// Returns the pattern after the character class at the start of `rest`, if the membership of `byte` equals `wanted`.
+/// Matches `byte` against a character class, which is negated unless `wanted`. On a match, returns the rest of the pattern.
 fn in_class(mut rest: &[u8], byte: u8, case: Case, wanted: bool) -> Option<&[u8]> {
     let mut found = false;
     loop {
@@ -132,7 +132,7 @@ mod tests {
         }
     }
 
-    /// Length of the first element and every byte that it accepts.
+    /// Returns the length of the pattern's first element, and all bytes that the element matches.
     fn slow_element(pattern: &[u8], case: Case) -> (usize, Vec<u8>) {
         let same = |a: u8| {
             move |b: &u8| {

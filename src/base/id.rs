@@ -16,7 +16,7 @@ pub struct ActorId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
-/// A database as `SELECT` numbers them.
+/// A database number, as used by `SELECT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Db(pub u8);
 

@@ -2,15 +2,15 @@
 //!
 //! | macro | runs | is for |
 //! |---|---|---|
-//! | `enforce!` | always | what guards stored data and costs next to nothing; it holds for the data of every release |
-//! | `check!` | once [`start_checking`] was called | everything else |
+//! | `enforce!` | always | cheap assertions that protect stored data; they must hold for data written by any release |
+//! | `check!` | once [`start_checking`] was called | all other assertions |
 //!
 //! Checks are enabled at run time, so that tests run the same build as production.
 //!
 //! A panic would end only one task, and release its locks on inconsistent state. So a node [stops](stop_with) instead, and the
 //! simulator [collects](report_in_this_thread) the failures of its thread. Elsewhere, as in a unit test, a failure panics.
 //!
-//! Messages go to the log, so they name no keys and no values.
+//! Assertion messages are logged, so they must not contain keys or values.
 
 use std::cell::Cell;
 use std::fmt;
@@ -26,7 +26,6 @@ thread_local! {
     static REPORT: Cell<Option<fn(Violation)>> = const { Cell::new(None) };
 }
 
-/// An assertion that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
 pub(crate) struct Violation {

@@ -10,15 +10,15 @@ pub enum Kind {
     Hash = 1,
     /// Stored as one row per member.
     Set = 2,
-    /// A row for each member, and an index row by score.
+    /// Stored as one row per member, with an index by score.
     Zset = 3,
-    /// A row for each element, by position.
+    /// Stored as one row per element, ordered by position.
     List = 4,
     /// Stored as one row per entry, with metadata rows for the last id and the consumer groups.
     Stream = 5,
-    /// A row for each value of a JSON document. [`Tag`] uses 6 and 7.
+    /// Stored as one row per value of the JSON document. The numbers 6 and 7 are taken by row [`Tag`]s.
     Json = 8,
-    /// Rows for the layers of a Bloom filter, and for blocks of their bits.
+    /// Stored as rows for the Bloom filter's layers and for blocks of their bits.
     Bloom = 9,
 }
 
@@ -94,11 +94,11 @@ impl Tag {
     pub(crate) const STREAM_SIDE: Tag = Tag(6);
     /// The index of hash fields by expiry time.
     pub(crate) const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
-    /// Members of sorted sets by score.
+    /// The index of sorted set members by score.
     pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
-    /// Pending entries of streams, by consumer.
+    /// The index of a stream's pending entries by consumer.
     pub(crate) const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
-    /// Records other nodes' counter contributions to removed elements, for any collection type.
+    /// The tag of rows that record how much other nodes had incremented a removed element, in any collection type.
     pub(crate) const SEEN: Tag = Tag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.
@@ -110,7 +110,7 @@ impl Tag {
         self.0
     }
 
-    /// The kind that the row belongs to.
+    /// Returns the data type of the rows with this tag.
     pub fn kind(self) -> Option<Kind> {
         match self {
             Tag::STREAM_SIDE => Some(Kind::Stream),

@@ -1,5 +1,4 @@
-//! Per-thread counters. A cache line that two processors write in turn moves between them each
-//! time, which costs more than the counting itself.
+//! Per-thread counters. A shared counter would bounce its cache line between cores, which costs more than the counting.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};

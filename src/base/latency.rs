@@ -142,8 +142,8 @@ impl DecayingWindow {
         self.total
     }
 
-    /// The latency that `part` of the samples did not exceed; `None` without samples. Overestimates
-    /// by less than a quarter, and never underestimates.
+    /// Returns the latency at the quantile `part` (0 to 1), or `None` without samples. Overestimates by less than a quarter, and
+    /// never underestimates.
     pub(crate) fn quantile(&self, part: f32) -> Option<Duration> {
         if self.total < 0.5 {
             return None;

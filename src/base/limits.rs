@@ -40,11 +40,11 @@
 
 use std::time::Duration;
 
-/// Longest key of a client, in bytes. A stored row key may have at most 65,535 bytes (more panics inside the storage
-/// engine and poisons the database); database, token, lengths and an element name take their part of it.
+/// The maximum length of a client's key, in bytes. The stored row key adds a prefix and an element name, and above 65,535 bytes
+/// it would make the storage engine panic and poison the database.
 pub const MAX_KEY_BYTES: usize = 32 * 1024;
 
-/// Longest encoded row key, in bytes, as the storage engine has it.
+/// The storage engine's limit on the length of an encoded row key, in bytes.
 pub(crate) const MAX_ROW_KEY_BYTES: usize = 65_535;
 
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
@@ -54,10 +54,10 @@ pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 /// arrived; those that have count towards `client-query-buffer-limit`.
 pub(crate) const MAX_ARGUMENTS: usize = i32::MAX as usize;
 
-/// Most arguments before a client has authenticated, as Redis (CVE-2021-32675).
+/// The maximum number of arguments before authentication, as in Redis (CVE-2021-32675).
 pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
 
-/// Longest argument before a client has authenticated, as Redis.
+/// The maximum argument length before authentication, as in Redis.
 pub const MAX_BULK_UNAUTHENTICATED: usize = 16_384;
 
 /// The maximum bytes of requests and replies that are buffered for an unauthenticated client.
@@ -66,17 +66,17 @@ pub(crate) const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
 /// Longest frame between nodes, in bytes, checked before anything is allocated.
 pub(crate) const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
 
-/// Longest string that a command may make out of others (APPEND, SETRANGE) and most memory that LCS may take, in bytes;
-/// the default of Redis' `proto-max-bulk-len`. What a client sends is held to the setting of that name instead.
+/// The limit in bytes on the result of APPEND or SETRANGE, and on the memory of LCS. It equals Redis' default
+/// `proto-max-bulk-len`; the setting itself limits only request arguments.
 pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 
-/// Most levels of containers in a JSON document, as in Redis.
+/// The maximum nesting depth of a JSON document, as in Redis.
 pub(crate) const MAX_JSON_DEPTH: usize = 127;
 
 /// The maximum number of JSON values that one command writes to a key. Each is held in memory as an uncommitted row.
 pub(crate) const MAX_JSON_VALUES: usize = 4 << 20;
 
-/// Most bytes of a Bloom filter, enough for Redis' largest capacity at its default error rate. An export holds them in memory.
+/// The maximum size of a Bloom filter, which an export holds in memory. Fits Redis' largest capacity at the default error rate.
 pub(crate) const MAX_BLOOM_BYTES: u64 = 2 << 30;
 
 /// The maximum number of commands that a node coordinates or has forwarded at once. Further ones are refused without effect. Each
@@ -92,7 +92,7 @@ pub(crate) const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 /// The maximum bytes of the changes that are still being replicated after their reply: see [`MAX_FAN_OUTS_BEHIND`].
 pub(crate) const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
-/// Most keys and elements that `SWAPDB` moves. It holds them in memory, and other commands wait for it.
+/// The maximum number of keys and elements that `SWAPDB` moves, since it holds them in memory and blocks other commands.
 pub(crate) const MAX_SWAPPED_ROWS: usize = 250_000;
 
 /// The maximum bytes of names and values that `SWAPDB` moves.

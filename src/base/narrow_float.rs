@@ -1,11 +1,11 @@
 //! The floating-point formats in which Redis keeps JSON arrays of numbers.
 
-/// A format, under the name that Redis' errors give it.
+/// A floating-point format. The variants are named as in Redis' error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FloatFormat {
     /// IEEE 754 half precision.
     F16,
-    /// The upper half of a single-precision number.
+    /// bfloat16: the upper 16 bits of a single-precision number.
     BF16,
     /// Single precision.
     F32,
@@ -14,7 +14,7 @@ pub(crate) enum FloatFormat {
 }
 
 impl FloatFormat {
-    /// Rounds `value` to this format, and returns the shortest decimal that stands for the result. None if it overflows.
+    /// Rounds `value` to this format, and returns the shortest decimal that rounds to the same result; `None` on overflow.
     pub(crate) fn shortest(self, value: f64) -> Option<f64> {
         let exact = self.round(value)?;
         match self {

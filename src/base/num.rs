@@ -1,7 +1,7 @@
 //! Numbers as Redis reads and prints them: stricter than Rust about integers, laxer about floats.
 //!
-//! A client that sends `+1`, `01` or `-0` where Redis wants an integer gets Redis' error, so none of these may slip
-//! through; a client that sends `0x1p4` as a score gets 16. Arithmetic of `INCRBYFLOAT` is in [`super::extended`].
+//! As in Redis, `+1`, `01` and `-0` are not valid integers, while `0x1p4` is a valid score (16). The arithmetic of `INCRBYFLOAT`
+//! is in [`super::extended`].
 
 use super::extended::{Extended, Literal, round};
 
@@ -160,9 +160,9 @@ impl FloatText {
     }
 }
 
-/// A double as Redis 7.2 prints scores and RESP3 doubles, in both protocols: the fewest digits that read back as the
-/// same double; whole numbers up to 2⁶² in full; an exponent (`1e+100`, `1.5e-10`) only where it is shorter by much.
-/// (Redis' algorithm, Grisu2, misses the fewest digits for about one double in a thousand; that is not imitated.)
+/// Formats a double as Redis 7.2 formats scores: the fewest digits that round-trip, integers up to 2⁶² in full, and an exponent
+/// (`1e+100`, `1.5e-10`) only where that is much shorter. Redis' algorithm, Grisu2, prints extra digits for about one double in a
+/// thousand; this function does not.
 pub(crate) fn format_f64(value: f64) -> FloatText {
     let mut text = FloatText {
         bytes: [0; 32],
@@ -296,8 +296,8 @@ fn trimmed(text: &str) -> String {
     cut.to_owned()
 }
 
-/// `current + increment`, as `INCRBYFLOAT` and `HINCRBYFLOAT` read, add and print: byte for byte what Redis answers on
-/// x86-64, where it computes in extended precision. Never an exponent, at most 17 digits after the point.
+/// Returns `current + increment` for `INCRBYFLOAT` and `HINCRBYFLOAT`. The text matches Redis on x86-64, which computes in
+/// extended precision: no exponent, and at most 17 decimal places.
 ///
 /// # Errors
 /// [`FloatError`]; its text is the error reply.
@@ -341,7 +341,7 @@ mod tests {
         String::from_utf8(format_f64(value).as_bytes().to_vec()).unwrap()
     }
 
-    /// `units` of 10^-17 as decimal text, without zeros at the end.
+    /// Formats `units · 10^-17` as a decimal without trailing zeros.
     fn scaled(units: i128) -> String {
         const UNIT: u128 = 100_000_000_000_000_000;
         let (sign, size) = (if units < 0 { "-" } else { "" }, units.unsigned_abs());
@@ -530,7 +530,7 @@ mod tests {
 
     /// The expected values are C's output for `long double` on x86-64.
     #[test]
-    fn sums_are_those_of_extended_precision() {
+    fn float_sums_match_c_long_double_arithmetic() {
         for (current, increment, expected) in [
             ("0.1", "0.2", "0.3"),
             ("10.5", "0.1", "10.6"),
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn the_range_is_that_of_extended_precision() {
+    fn float_sums_have_the_range_of_a_c_long_double() {
         let digits = |text: &str| sum(text, "0").unwrap();
         assert!(digits("1e4932").starts_with("1000000000000000000"));
         assert_eq!(digits("1e4932").len(), 4933);

@@ -1,6 +1,6 @@
-//! SplitMix64: small, seedable, the same everywhere. For simulation, sampling and jitter; never for secrets.
+//! SplitMix64, a small, seedable and portable random number generator for simulation, sampling and jitter. Not for secrets.
 
-/// A seeded stream of numbers.
+/// A seeded pseudo-random number generator.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 

@@ -1,7 +1,7 @@
 //! Allocates short-lived byte buffers as slices of a per-thread block.
 //!
-//! Use it for data that lives for about one commit, such as encoded rows. A slice keeps its whole block alive, so long-lived data
-//! must be copied.
+//! The buffers suit data that lives for about one commit, such as encoded rows. Each keeps its whole memory block alive, so
+//! long-lived data must be copied.
 
 use std::cell::RefCell;
 
@@ -31,7 +31,7 @@ pub(crate) fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     })
 }
 
-/// A short-lived copy of some bytes.
+/// Copies `bytes` into a buffer that is meant for short-lived data.
 #[inline]
 pub(crate) fn copy(bytes: &[u8]) -> Bytes {
     match bytes.len() {

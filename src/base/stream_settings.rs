@@ -10,7 +10,7 @@ pub struct StreamSettings {
     pub(crate) window: IdempotencyWindow,
 }
 
-/// How much a stream remembers of its idempotent producers.
+/// The time and size limits within which a stream detects duplicate entries from idempotent producers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyWindow {
     /// How long a duplicate of an entry is detected, counted from the timestamp in its id.

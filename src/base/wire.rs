@@ -1,4 +1,4 @@
-//! Encodings that follow from a list of fields: each field in order, and before a variant its number.
+//! Binary encodings derived from a list of fields. Fields are encoded in order, and an enum variant is prefixed with its number.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,10 +7,9 @@ use super::id::{ActorId, Db, NodeId, Partition, Region, Term};
 
 /// A value with an encoding of at least one byte.
 pub trait Wire: Sized {
-    /// Appends the value.
+    /// Appends the value's encoding to `out`.
     fn encode(&self, out: &mut BytesMut);
 
-    /// Reads what [`Wire::encode`] wrote.
     fn decode(reader: &mut Reader) -> Decoded<Self>;
 
     /// Encodes the value into a new buffer.
@@ -20,7 +19,7 @@ pub trait Wire: Sized {
         out.freeze()
     }
 
-    /// Reads what [`Wire::to_bytes`] made.
+    /// Decodes a buffer that holds exactly one value.
     fn from_bytes(bytes: Bytes) -> Decoded<Self> {
         let mut reader = Reader::new(bytes);
         let value = Self::decode(&mut reader)?;
@@ -28,7 +27,7 @@ pub trait Wire: Sized {
     }
 }
 
-/// Implements [`Wire`] for a struct or an enum from its fields, or for any type from two expressions.
+/// Implements [`Wire`] for a struct or enum from its fields, or for any type from an encode and a decode expression.
 macro_rules! wire {
     (struct $name:ident { $($field:ident),* }) => {
         wire!($name, |it, out| { $($crate::base::wire::Wire::encode(&it.$field, out);)* },

@@ -1,11 +1,11 @@
-//! The wording of a message that another process has to recognize.
+//! Templates of messages that another process has to parse.
 //!
-//! Where only a text can travel, the sender writes it and the receiver reads it by the same [`Wording`], so the two cannot
-//! drift apart.
+//! Some errors cross the network only as text. The sender formats and the receiver parses them with one [`Wording`] template, so
+//! the two cannot diverge.
 
 use std::fmt::Display;
 
-/// A message in which one `{}` may stand for a detail.
+/// A message template with at most one `{}` placeholder.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wording(pub(crate) &'static str);
 
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_message_is_recognized() {
+    fn a_message_template_matches_only_the_complete_text() {
         let open = Wording("node {} is down");
         assert_eq!(open.detail_of(&open.with("{}")), Some("{}"));
         for other in ["node is down", "no node a is down", "node a is down now"] {

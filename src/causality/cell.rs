@@ -78,7 +78,7 @@ pub struct Cell {
     summary: Option<Box<KeySummary>>,
 }
 
-/// What one command, or one repair, changes in a row.
+/// The versions that one command or repair adds to a row, and those that it supersedes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowChange {
     pub new: SmallVec<[Version; 1]>,
@@ -323,9 +323,9 @@ impl Cell {
         }
     }
 
-    /// Compares this cell with the dots of a peer's cell. Returns the versions that the peer lacks, its dots that are superseded
-    /// here, and its dots that this replica has not seen. The cells are equal once the peer applies the result and this replica
-    /// applies the peer's [`Cell::reply`]. Versions hidden by a range tombstone count as deleted.
+    /// Compares this cell with the dots of a peer's cell. Returns the versions that the peer lacks, the peer's dots that are
+    /// superseded here, and those that this replica has not seen. The cells are equal once the peer applies the result and this
+    /// replica applies the peer's [`Cell::reply`]. Versions hidden by a range tombstone count as deleted.
     pub fn answer(&self, known: Known<'_>, theirs: &[Dot]) -> RowAnswer {
         let lacking = |mine: &&Version| !theirs.contains(&mine.dot) && !known.clears(mine.dot);
         let mut answer = RowAnswer {

@@ -225,7 +225,7 @@ impl FromIterator<Dot> for Clock {
     }
 }
 
-/// A join inserts up to this many intervals one by one. Longer lists are merged in one pass.
+/// Merging two clocks inserts up to this many intervals one by one. Longer lists are merged in one pass.
 const FEW: usize = 8;
 
 /// Returns whether one interval contains all of `low..=high`. Uses binary search because a clock can have one interval per row:
@@ -300,7 +300,6 @@ fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
 /// (range tombstones).
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
-    /// The region's clock.
     pub clock: &'a Clock,
     /// The dots deleted by a range tombstone, if there is one.
     pub clear: Option<&'a Clock>,

@@ -33,13 +33,13 @@ impl Seen {
         self.shares.is_none()
     }
 
-    /// Iterates over `(share id, dot counter, sum)`, sorted by share id.
+    /// Iterates over the replaced counter sums as `(share id, dot counter, sum)`, sorted by id.
     pub fn iter(&self) -> impl Iterator<Item = &(Dot, u64, i128)> {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
 
-    /// Records that `share` had the value `sum` at dot `counter`. The later dot wins, not the larger sum, because a decrement
-    /// lowers the sum.
+    /// Records that `share`, one actor's part of a counter, had the value `sum` at dot `counter`. The later dot wins, not the
+    /// larger sum, because a decrement lowers the sum.
     pub fn note(&mut self, share: Dot, counter: u64, sum: i128) {
         let shares = self.shares.get_or_insert_default();
         match shares.binary_search_by_key(&share, |(name, ..)| *name) {
@@ -49,14 +49,14 @@ impl Seen {
         }
     }
 
-    /// Adds the records of `other`, keeping the later one for each share.
+    /// Adds the counter sums that `other` records. Of two records for the same counter share, the later one is kept.
     pub fn merge(&mut self, other: &Seen) {
         other
             .iter()
             .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
     }
 
-    /// Returns the recorded dot counter and sum of `share`.
+    /// Returns the dot counter and sum recorded for `share`, one actor's part of a counter.
     pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)
@@ -72,7 +72,6 @@ impl Seen {
         }
     }
 
-    /// Encodes the number of records, then each share id, counter and sum.
     pub fn put(&self, out: &mut impl BufMut) {
         put_varint(out, self.iter().count() as u64);
         for (share, counter, sum) in self.iter() {
@@ -100,7 +99,7 @@ pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     }
 }
 
-/// Returns the replaced counter sums that `version` records, if any.
+/// Returns the per-actor counter sums that `version` overwrote or deleted, if any.
 pub(crate) fn seen_in(version: &Version) -> Option<&Seen> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
@@ -110,8 +109,8 @@ pub(crate) fn seen_in(version: &Version) -> Option<&Seen> {
     Some(seen).filter(|seen| !seen.is_empty())
 }
 
-/// Returns the counter sums that a write must record when it replaces `versions`: their current sums, and the sums that they had
-/// recorded.
+/// Returns the per-actor counter sums that a write cancels by replacing `versions`, including the sums that those versions had
+/// cancelled themselves.
 pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone) -> Seen {
     let mut seen = seen_over(versions.clone());
     for version in versions {
@@ -122,7 +121,7 @@ pub fn seen_by_replacing<'a>(versions: impl Iterator<Item = &'a Version> + Clone
     seen
 }
 
-/// Merges the replaced counter sums recorded by the values and counter tombstones in `versions`.
+/// Returns the per-actor counter sums that the writes and deletions in `versions` have cancelled.
 pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     let mut seen = Seen::default();
     versions
@@ -131,8 +130,8 @@ pub fn seen_over<'a>(versions: impl Iterator<Item = &'a Version>) -> Seen {
     seen
 }
 
-/// Returns the amount that `shares` add to the counter's base value, less the replaced sums in `seen`. Returns `None` if all
-/// shares were fully replaced, so that a key with only such shares is absent.
+/// Returns the total of a counter's per-actor sums (`shares`), less the amounts that SET or DEL cancelled (`seen`). Returns
+/// `None` if every increment was cancelled.
 pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Option<i128> {
     let mut total = None;
     for (sum, replaced) in counted(shares, seen) {
@@ -143,7 +142,7 @@ pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Opti
     total
 }
 
-/// Returns the current sum and the already replaced sum of each share that contributes to the counter, in dot order.
+/// Returns each per-actor sum that contributes to a counter, with the amount of it that SET or DEL cancelled, in dot order.
 pub(crate) fn counted<'a>(
     shares: impl Iterator<Item = &'a Version>,
     seen: &Seen,
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_recorded_sums_keeps_the_later_not_the_larger() {
+    fn merging_counter_tombstones_keeps_the_later_sum_not_the_larger() {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
         assert_eq!(
@@ -306,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_from_untrusted_bytes_saturate() {
+    fn counter_total_saturates_instead_of_overflowing() {
         let row = [share(2, None, i128::MAX), share(4, Some(3), i128::MAX)];
         assert_eq!(
             total(row.iter(), &seen(&[(3, 3, i128::MIN)])),
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_all_recorded_sums_restores_the_empty_state() {
+    fn counter_tombstone_is_empty_after_all_its_sums_are_removed() {
         let mut seen = seen(&[(1, 1, 1), (2, 2, 2)]);
         seen.retain(|share| share == dot(2));
         assert_eq!(seen.iter().count(), 1);
@@ -328,7 +327,7 @@ mod tests {
         proptest::collection::vec((any_dot(), 1u64..20), 0..12)
     }
 
-    /// Builds a `Seen` whose sums are derived from the dot counters, so that equal dots have equal sums.
+    /// Builds test records of counter sums. Each sum is derived from its dot, so equal dots have equal sums.
     fn noted(notes: &[(Dot, u64)]) -> Seen {
         let mut seen = Seen::default();
         notes.iter().for_each(|(share, counter)| {
@@ -339,7 +338,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_recorded_sums_is_commutative_and_idempotent(a in notes(), b in notes()) {
+        fn merging_counter_tombstones_is_commutative_and_idempotent(a in notes(), b in notes()) {
             let (mut one, mut other) = (noted(&a), noted(&b));
             let both = noted(&[b, a].concat());
             let before = one.clone();
@@ -352,7 +351,7 @@ mod tests {
         }
 
         #[test]
-        fn encoding_of_recorded_sums_round_trips(a in notes()) {
+        fn counter_tombstone_encoding_round_trips(a in notes()) {
             let seen = noted(&a);
             let mut out = Vec::new();
             seen.put(&mut out);

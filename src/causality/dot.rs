@@ -11,7 +11,6 @@ use crate::base::id::ActorId;
 /// issued twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// The actor that made the change.
     pub actor: ActorId,
     /// The actor's sequence number for this change within the region.
     pub counter: u64,

@@ -23,7 +23,7 @@ pub struct KeySummary {
     pub parts: SmallVec<[KindSummary; 1]>,
     /// The dots of versions that a range tombstone deleted but that may not be purged yet.
     pub hidden: Option<Clock>,
-    /// Whether this replica keeps records of other actors' counter sums from a deleted collection.
+    /// Whether this replica saves other actors' counter sums from a deleted collection, to resolve concurrent increments.
     pub(crate) remembers: bool,
     /// Identifies the region's range tombstone at the time this summary was computed; 0 if there was none.
     pub(crate) under: u64,
@@ -150,9 +150,9 @@ impl KindSummary {
         !self.is_there() && self.rows == self.shares
     }
 
-    /// Returns whether the rows may hold increments by an actor other than `actor`, or by `actor` before it lost its data at dot
-    /// counter `forgot`. A deletion must record those, or a late update would restore the deleted sum. Any `forgot > 0` counts,
-    /// because the summary does not show when a share began.
+    /// Returns whether the rows may hold increments whose latest sum is unknown here: those of an actor other than `actor`, or
+    /// any at all if this node has lost data (`forgot > 0`). A deletion must record those sums, or a late update would restore
+    /// them.
     pub(crate) fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
         self.shares > 0
             && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
@@ -163,7 +163,7 @@ impl KindSummary {
         self.count > 0 || self.side > 0
     }
 
-    /// Records the dot and time of a written version.
+    /// Raises the collection's highest dot and last write time to include a new version.
     pub fn note(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
         match self

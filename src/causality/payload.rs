@@ -14,10 +14,8 @@ use crate::base::codec::{
     DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint,
 };
 
-/// The content of one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
-    /// A string's bytes.
     Value(Value),
     /// One actor's part of a counter.
     Share(CounterShare),
@@ -66,7 +64,7 @@ pub struct Value {
     /// The expiry time, in milliseconds since the Unix epoch.
     pub deadline: Option<u64>,
     /// The dot of the write that last reset the time to live, or `None` if this write did. Commands such as APPEND preserve it.
-    /// An overwritten element of a small hash or set has a unique synthetic dot here: see `model::order`.
+    /// For an overwritten element of a small hash or set, a synthetic dot that encodes insertion order: see `model::order`.
     pub generation: Option<Dot>,
     /// The per-actor counter sums that this value replaced.
     pub seen: Seen,
@@ -87,7 +85,7 @@ impl Value {
 /// One actor's running sum of increments to a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CounterShare {
-    /// The share's id, which is the dot of its first increment. `None` in the first increment itself.
+    /// The dot of the first increment in this running sum, which identifies the sum. `None` in the first increment itself.
     pub first: Option<Dot>,
     /// The sum so far, in 128 bits so that no merge order can overflow it. For a sorted-set score, the bits of an `f64`.
     pub sum: i128,
@@ -96,7 +94,6 @@ pub struct CounterShare {
 }
 
 impl CounterShare {
-    /// Creates a share of an integer counter.
     pub fn of(first: Option<Dot>, sum: i128) -> Self {
         CounterShare {
             first,
@@ -111,8 +108,8 @@ impl CounterShare {
 pub struct Expiry {
     /// Milliseconds since the Unix epoch. `None` records a PERSIST, which is a write of its own and not a removal.
     pub deadline: Option<u64>,
-    /// The generations of the values to which this expiry applies. If empty, it applies to the whole key (a collection, or a
-    /// counter without a base value). With [`WHOLE`](super::expiry::WHOLE) in the list, it also applies to the key's collections.
+    /// The values to which this expiry applies, each identified by the write that last reset its TTL. If empty, the expiry
+    /// applies to the whole key. [`WHOLE`](super::expiry::WHOLE) in the list stands for the key's collections.
     pub generations: Vec<Dot>,
 }
 

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::Dot;
 use crate::base::id::ActorId;
 
-/// The position of a list element: a path of steps that sorts in list order.
+/// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position(SmallVec<[Step; 1]>);
 
@@ -27,7 +27,7 @@ struct Step {
     counter: i64,
 }
 
-/// The outer bound (`-FAR` or `FAR`) for computing a midpoint when one side has no neighbour at that level.
+/// Replaces a missing neighbour (as `-FAR` or `FAR`) when computing the midpoint between two list positions.
 const FAR: i64 = 1 << 62;
 
 impl Position {
@@ -46,7 +46,7 @@ impl Position {
     }
 
     fn inside(left: &Position, right: &Position, dot: Dot) -> Position {
-        // Further insertions are likely next to the newer neighbour, so continue in its direction.
+        // Further insertions are likely next to the more recently inserted neighbour, so leave space on that side.
         let age = |side: &Position| side.0.last().map(|step| step.counter.unsigned_abs());
         let counter = if age(right) > age(left) {
             -signed(dot)
@@ -67,7 +67,7 @@ impl Position {
         }
         let middle = (0..left.0.len().max(right.0.len()))
             .find_map(|depth| Position::middle(left, right, depth));
-        // Without a midpoint, add a level under `left`. If `right` is also under `left`, sort before `right`.
+        // If no number fits between the neighbours, extend the path of `left` by a level that still sorts before `right`.
         let next = right
             .0
             .strip_prefix(&left.0[..])
@@ -77,7 +77,7 @@ impl Position {
         Position(above.iter().copied().chain([step(place)]).collect())
     }
 
-    /// Returns the path prefix and the midpoint between two neighbours at `depth`, or `None` if there is no gap.
+    /// Returns a path prefix and a number halfway between two list positions at level `depth`, or `None` if none fits.
     fn middle<'a>(
         left: &'a Position,
         right: &'a Position,
@@ -97,7 +97,7 @@ impl Position {
         (low < middle && middle < high).then_some((above, middle))
     }
 
-    /// Returns this path extended by one level.
+    /// Returns a child of this list position, which sorts after it.
     fn below(&self, dot: Dot) -> Position {
         let step = Step {
             place: 0,
@@ -144,7 +144,7 @@ impl Position {
 }
 
 impl Step {
-    /// Returns a step that sorts after this one, for appending to the list.
+    /// Returns a path component that sorts after this one, for appending to the list.
     fn behind(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: signed(dot),
@@ -160,7 +160,7 @@ impl Step {
         })
     }
 
-    /// Returns a step that sorts before this one, for prepending to the list.
+    /// Returns a path component that sorts before this one, for prepending to the list.
     fn before(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: -signed(dot),
@@ -176,7 +176,7 @@ impl Step {
         })
     }
 
-    /// Returns this step with a new counter, if the same actor is inserting again in the same direction.
+    /// Returns this path component with a new counter, if its actor is inserting again in the same direction.
     fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(Step { counter, ..self })

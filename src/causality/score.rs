@@ -18,7 +18,7 @@ use super::dot::Dot;
 pub struct ScoreReached {
     /// The bits of the `f64` score.
     pub(crate) score: u64,
-    /// The hash of the row's other dots at the time of the increment: see [`beside`].
+    /// A hash of the row's other dots at the time of the increment. The stored score is valid only while they are unchanged.
     pub(crate) beside: u64,
 }
 

@@ -49,7 +49,7 @@ pub enum LargeText {
 /// Why the bytes of a value cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// The value is neither inline nor opened for reading.
+    /// The value is large, and was neither loaded into memory nor opened for reading.
     #[error("the contents of a large value are not loaded")]
     NotAtHand,
     /// The store failed with this message.
@@ -203,7 +203,7 @@ impl Text {
         }
     }
 
-    /// Returns the written pieces if this is a patch, and otherwise the value itself.
+    /// Returns the data of each write if this value is a patch, and otherwise the value itself.
     pub fn pieces(&self) -> impl Iterator<Item = &Text> {
         let writes = self.patch().map(|patch| &patch.writes[..]);
         let itself = writes.is_none().then_some(self);
@@ -211,7 +211,7 @@ impl Text {
         writes.map(|(_, text)| text).chain(itself)
     }
 
-    /// Replaces each [piece](Text::pieces) for which `other` returns a new representation.
+    /// Passes the value, or each write of a patch, to `other`, and substitutes any representation that it returns.
     pub(crate) fn replace_pieces<E>(
         &mut self,
         other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
@@ -512,7 +512,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_to_a_text_or_an_error(form in 0u8..6, raw: Vec<u8>) {
+        fn decoding_random_bytes_as_a_string_value_does_not_panic(form in 0u8..6, raw: Vec<u8>) {
             let _ = Text::decode(&mut Reader::new([&[form], &raw[..]].concat().into()));
         }
     }

@@ -181,7 +181,7 @@ pub(super) async fn restore(
     let members = client.ask(&["DYNAMO.NODES"])?;
     let reads_all = shared || columns.is_some();
     let mut words = [&["DYNAMO.RESTORE"], words].concat();
-    // Nodes of 0.2.0 know this mode only by its alias.
+    // Nodes of version 0.2.0 know the restore mode `missing` only as `anew`.
     if let [_, _, mode, ..] = &mut words[..]
         && *mode == "missing"
     {

@@ -23,7 +23,7 @@ const MAX_BYTES: usize = 64 << 20;
 /// The error kind for a node that is still starting.
 pub(crate) const STARTING: ErrorKind = ErrorKind::ResourceBusy;
 
-/// A socket, with TLS or without.
+/// A plaintext or TLS socket.
 pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
@@ -55,7 +55,7 @@ pub struct Connection {
     pub input: BufReader<Box<dyn Duplex>>,
     /// The most bytes that a string in a reply may have.
     longest: usize,
-    /// A second handle, for setting timeouts.
+    /// A second handle to the socket, for setting timeouts.
     socket: Socket,
 }
 

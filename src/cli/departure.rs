@@ -118,7 +118,7 @@ pub(super) async fn wait_until_gone(
 pub(super) struct DownTimer(Option<Instant>);
 
 impl DownTimer {
-    /// The members that are down, once some have been for [`MEMBER_DOWN_TIMEOUT`].
+    /// Returns the members that are down, once the outage has lasted for [`MEMBER_DOWN_TIMEOUT`].
     pub(super) fn overdue(&mut self, layout: &Reply) -> Option<Vec<String>> {
         let nodes = items(field(layout, "nodes")).iter();
         let down = nodes.filter(|node| *field(node, "live") == Reply::Bool(false));

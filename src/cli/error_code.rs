@@ -1,6 +1,6 @@
 //! The code of an error reply: its first word, which Redis and its clients treat as the error's type.
 
-/// The codes that the command line and the import act on, from a node or from a Redis.
+/// The error codes from redynamo or Redis that the subcommands handle specially.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorCode {
     /// Plain `ERR`.

@@ -198,7 +198,7 @@ impl Output {
                 rename: None,
             });
         }
-        // A symbolic link stays, and its target is replaced.
+        // If the path is a symbolic link, replace its target rather than the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut partial = path.clone().into_os_string();
         partial.push(format!(".{}.partial", std::process::id()));

@@ -44,7 +44,7 @@ As with redis-cli, here and in all subcommands that contact a node:
   --user NAME --pass PASSWORD                       log in as an ACL user
   --tls --cacert FILE [--cert FILE --key FILE]      use TLS";
 
-/// The directives that the help shows.
+/// The settings that `--help` lists.
 const SHOWN: [&str; 15] = [
     "bind",
     "port",

@@ -44,7 +44,7 @@ const PLANNED: [&str; 7] = [
 /// The maximum size of a local cluster.
 pub(crate) const MOST_NODES: u16 = 32;
 
-/// The nodes to run.
+/// The planned nodes of a local cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
     nodes: Vec<Node>,
@@ -494,7 +494,7 @@ async fn attend(
     died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
 ) {
     let signalled = async {
-        // An error means that the cluster was dropped, which also kills the node.
+        // An error means that the `Cluster` handle was dropped; kill the node in that case too.
         let _ = kill.wait_for(|kill| *kill).await;
     };
     let status = tokio::select! {

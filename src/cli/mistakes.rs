@@ -25,7 +25,7 @@ pub(super) fn check_no_stray_word(subcommand: &str, flags: &[String]) -> Result<
         Some(word) => Err(Refusal::Other(format!(
             "'{}' is not expected here: arguments come before flags, and -h HOST -p PORT or -u URL names the node \
              (see 'redynamo help {subcommand}')",
-            // A URL may hold a password.
+            // Omit the credentials, in case the argument is a URL with a password.
             word.rsplit('@').next().unwrap_or_default()
         ))),
     }

@@ -231,7 +231,7 @@ impl Order {
             ["restore", ..] => self.conclude(backup::restore(entrance, client, &words[1..]).await?),
             ["backups", ..] => Err(io::Error::other("redynamo backups")),
             ["layout", "stage", "remove" | "replace", ..] => {
-                // Only the new layout is staged: the member is removed at once.
+                // A staged removal takes the member out at once and defers only the new layout, so warn of data loss here.
                 warn_of_losses(&client.ask(&[&["DYNAMO.LAYOUT", "PLAN"], &words[2..]].concat())?);
                 self.show(&ask(client, &words)?);
                 until_known_to_all(client, entrance).await.map(|()| true)
@@ -371,7 +371,7 @@ impl Order {
 
     /// Waits for a layout change to complete, printing its progress. On a terminal, one line is updated in place.
     ///
-    /// With `removes`, also waits for staged removals, but gives up if other members stay down: nodes often fail together.
+    /// If the change `removes` members, also waits for staged removals, but gives up if other members stay down.
     async fn follow(&self, client: &mut NodeClient, removes: bool) -> io::Result<Followed> {
         let live = io::stderr().is_terminal();
         let mut last = String::new();
@@ -439,7 +439,7 @@ fn agrees() -> io::Result<bool> {
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
-/// Returns the changes of `plan` that are still staged.
+/// Returns the layout changes in `plan` that are still staged rather than applied.
 fn left_staged(plan: &Reply, layout: &Reply) -> Option<String> {
     let staged = items(field(layout, "staged"));
     let left: Vec<String> = items(field(plan, "changes"))

@@ -68,7 +68,7 @@ impl Entrance {
         let address = if self.tls.is_some() && !node.tls_address.is_empty() {
             &node.tls_address
         } else if node.address.ends_with(":0") {
-            // A node without a TCP port has no peers, so it is the connected node.
+            // A node without a TCP port has no peers, so it must be the node that is already connected.
             &self.address
         } else {
             &node.address
@@ -163,7 +163,7 @@ fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
 fn report(client: &mut NodeClient) -> io::Result<(Reply, Own)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let info = client.ask(&["INFO", "everything"])?;
-    // A monitoring user may lack permission for these commands, and CONFIG may be renamed.
+    // CONFIG GET and DYNAMO.HOT are optional: a monitoring user may lack permission, and CONFIG may be renamed.
     let mut optional = |words: &[&str]| {
         client.ask(words).or_else(|error| match error.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::Other => Ok(Reply::Nil),

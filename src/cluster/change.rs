@@ -4,29 +4,30 @@
 //! compatible:
 //!
 //! ```text
-//!             writes reach W of      reads ask        until
+//! phase       writes reach W of      reads ask        until
 //! settled     the old owners         the old          a member proposes another layout
 //! joint       the old and the new    the old          the new owners hold all that the old ones had
-//! flipped     the old and the new    the new          all nodes have flipped all partitions
+//! flipped     the old and the new    the new          all nodes read all partitions from the new owners
 //! settled     the new owners         the new
 //! ```
 //!
-//! A member reports a phase ([`LayoutStep`]) once all commands that it started in earlier phases have ended. New owners pull data
-//! when all members are joint: no write bypasses them from then on, so their copy stays complete. A partition flips as soon as
-//! its new owners report that they hold it. The change ends when all members have flipped all partitions. The old owners then
-//! hand off their data, as stand-ins do.
+//! A member reports a phase of a layout change ([`LayoutStep`]) once all commands that it started in earlier phases have ended.
+//! New owners copy the data when all members are *joint* (write to both old and new owners), so their copy stays complete. A
+//! partition *flips* (is read from its new owners) as soon as they report that they hold it. The change ends when all members
+//! have flipped all partitions. The old owners then hand off their data, as stand-ins do.
 //!
-//! **No vote.** Of two layouts with the same parent, the one with the greater hash wins, and nothing flips before all members are
-//! joint for the same layout. A member proposes only while it knows of no change, and adopts another proposal only if that
-//! proposal wins. So once all members are joint for a layout, no other can beat it. An unreachable member therefore blocks a
-//! change until it returns or is removed. A removal counts once all other members know of it, since until then one of them might
-//! accept messages from the removed member. If all new owners are removed, other nodes replace them ([`Course`]), and the old
-//! owners stay active until the replacements hold the data.
+//! **No vote.** Of two proposed layouts with the same parent, the one with the greater hash wins. A member proposes only while it
+//! knows of no change, and adopts another proposal only if that proposal wins. So once all members write to the owners of one
+//! proposal, no other can beat it, and only then do reads switch to those owners. An unreachable member therefore blocks a change
+//! until it returns or is removed. A removal counts once all other members know of it, since until then one of them might accept
+//! messages from the removed member. If all new owners are removed, other nodes replace them ([`Course`]), and the old owners
+//! stay active until the replacements hold the data.
 //!
-//! Merging this state is commutative, associative and idempotent. `tests/library/causality` models the protocol.
+//! Merging two nodes' records of a layout change is commutative, associative and idempotent. `tests/library/causality` models the
+//! protocol.
 //!
-//! All members must take part, not just a quorum: a member that missed the change could keep using the old layout. Every command
-//! holds a reference to the ownership epoch in which it started, so a member can detect when earlier commands have ended.
+//! All members must take part in a layout change, not just a quorum: a member that missed it could keep using the old layout.
+//! Every command holds a reference to the owner lists that it started with, so a member can detect when earlier commands end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,8 +47,8 @@ pub enum LayoutStep {
     Flipped = 2,
 }
 
-/// A member's progress report: the number of member removals that it knew of, and its phase. A report with more removals wins,
-/// even if its phase is earlier.
+/// A member's progress in a layout change: (number of member removals that it knew of, phase reached). In a merge, the report
+/// with more removals wins, even if its phase is earlier.
 type StepReport = (u64, LayoutStep);
 
 /// A layout change in progress.
@@ -95,7 +96,6 @@ impl Course {
 }
 
 impl LayoutChange {
-    /// Starts a change to the layout `next`.
     pub fn to(next: Layout) -> LayoutChange {
         LayoutChange {
             next: Arc::new(next),
@@ -117,7 +117,7 @@ impl LayoutChange {
         self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
     }
 
-    /// Records a member's progress. Returns whether the record changed.
+    /// Records that `member` reached phase `step` while it knew of `removed` member removals. Returns whether that is new.
     pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
         let reported = self.reported.get(&member).copied();
         let now = reported.max(Some((removed, step)));
@@ -125,7 +125,7 @@ impl LayoutChange {
         reported != now
     }
 
-    /// Returns the members that have not reached `step`, or do not know of all member removals.
+    /// Returns the members that have not reached phase `step` of the layout change, or do not know of all member removals.
     pub(crate) fn behind<'a>(
         &'a self,
         step: LayoutStep,
@@ -173,7 +173,7 @@ impl LayoutChange {
         held.is_some_and(|(_, partitions)| partitions.contains(&partition))
     }
 
-    /// Switches every partition that its new owners have copied over to them. Returns whether any was switched.
+    /// Switches each fully copied partition to its new owners. Returns whether any partition was switched.
     pub(crate) fn flip(&mut self, course: &Course) -> bool {
         let present = &course.present;
         let ready = |partition: &Partition| {
@@ -223,7 +223,6 @@ impl LayoutChange {
         put_partitions(out, &self.flipped);
     }
 
-    /// Decodes the output of [`LayoutChange::put`].
     pub fn read(reader: &mut Reader) -> Decoded<LayoutChange> {
         let next = Layout::decode(&reader.bytes()?)?;
         let reported = (0..reader.count()?).map(|_| {

@@ -20,13 +20,13 @@ use crate::base::timeouts;
 
 /// The phi threshold at which a peer is down: a live peer is silent this long with a probability of 10^-8.
 const AWAY: f64 = 8.0;
-/// The phi threshold at which a peer is suspect.
+/// The suspicion level (phi of the accrual failure detector) at which a peer is suspect.
 const SUSPECT: f64 = 1.0;
-/// The upper bound of reported phi values.
+/// The upper bound of the suspicion level (phi) that the failure detector reports.
 const MOST: f64 = 99.0;
 /// The number of reply intervals kept for each peer.
 const WINDOW: usize = 64;
-/// Pings per failure timeout: to a healthy peer, and to a suspect peer.
+/// The number of pings sent within one failure timeout: (to a healthy peer, to a suspect peer).
 const PINGS: (u32, u32) = (8, 32);
 
 /// The health that a node reports about itself.
@@ -64,7 +64,6 @@ impl Health {
         out.put_u8(u8::from(self.ready) | u8::from(self.votes) << 1 | (self.room as u8) << 2);
     }
 
-    /// Decodes the output of [`Health::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Health> {
         let bits = reader.u8()?;
         Ok(Health {
@@ -230,9 +229,9 @@ impl Detector {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
 
-    /// Returns a live node among `others` that recently reported reaching `node`. Relaying through it lets all nodes keep the
-    /// same coordinator when only one link is broken. If `node` refused a connection it has probably stopped, so reports count
-    /// only once their senders have had time to notice.
+    /// Returns a live node among `others` that can relay messages to `node`, because it recently reported reaching `node`.
+    /// Relaying lets all nodes keep the same coordinator when only one link is broken. If `node` refused a connection it has
+    /// probably stopped, so reports count only if they arrived over two ping intervals later.
     pub(crate) fn way_to(
         &self,
         node: NodeId,
@@ -271,7 +270,7 @@ impl Detector {
         self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
     }
 
-    /// The last moment at which [`Detector::has_asked`] holds, unless `node` pings again.
+    /// Returns when the last report of `node` that it considers this node live expires.
     pub(crate) fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
@@ -290,7 +289,7 @@ impl Detector {
     pub(crate) fn doubted(&mut self, node: NodeId, now: Duration, doubt: Doubt) -> bool {
         let again = self.period();
         let peer = self.peer(node);
-        // An unsent call is not a completed attempt: the link may still be connecting.
+        // A call that could not be sent leaves the peer's liveness unknown: the link may still be connecting.
         peer.tried |= doubt == Doubt::Unanswered;
         if doubt == Doubt::Unsent {
             // Failures within one ping period count as one, since a broken link reconnects faster than that.

@@ -1,5 +1,5 @@
-//! Groups: the partitions that have the same owners. One node coordinates a whole group, so that a step within it needs one
-//! round trip. In a cluster of at most N members that is every step.
+//! A group is a set of partitions with the same owners. One node coordinates a whole group, so a command or transaction whose
+//! keys lie in one group needs one round trip. A cluster with no more members than replicas has only one group.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ type Owners = SmallVec<[NodeId; 4]>;
 
 /// Decides in which order the owners of a partition become its coordinator.
 pub(super) struct Succession {
-    /// The rank of each layout member when sorted by name; empty if ring order is used.
+    /// Each member's position when sorted by name. Empty if owners become coordinator in preference list order instead.
     ranks: BTreeMap<NodeId, usize>,
 }
 
@@ -23,7 +23,7 @@ impl Succession {
         let keeps_ring_order = |Standing { member, .. }: &Standing| {
             member.features & (STEPS | SPREADS_COORDINATORS) != STEPS || member.cluster_port > 0
         };
-        // A database with a lower N belongs to the first owners on the ring.
+        // Keep preference list order if replication factors differ: only the first owners store every database.
         let mut members = Vec::new();
         if ring.dbs_with_own_n().is_empty() && !nodes.values().any(keeps_ring_order) {
             members.extend(ring.preference(Partition(0)));
@@ -34,8 +34,8 @@ impl Succession {
         }
     }
 
-    /// Returns the owners in the order in which they become coordinator. All members form a circle by rank, and the order starts
-    /// at the owner after the widest gap, so no member is favoured.
+    /// Returns the owners in the order in which they become coordinator. With all members arranged in a circle by name, the first
+    /// is the owner that follows the longest run of non-owners, so no member is favoured.
     pub(crate) fn of(&self, owners: &[NodeId]) -> Owners {
         let mut owners = Owners::from_slice(owners);
         let (count, members) = (owners.len(), self.ranks.len());

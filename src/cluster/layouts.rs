@@ -48,7 +48,7 @@ pub struct Layouts {
 struct StagedPlace {
     /// The version of the request, incremented with every request about this member.
     decision: u64,
-    /// `None` excludes the member from the layout.
+    /// The requested weight and zone; `None` excludes the member from the layout.
     place: Option<Placement>,
     /// The member leaves the cluster once it is out of the layout.
     leaves: bool,
@@ -98,7 +98,7 @@ impl Layouts {
         {
             self.settled.clone_from(&other.settled);
         }
-        // See rule 5 (ownership change).
+        // The layout version must never decrease: see rule 5 (ownership change).
         check!(
             version(self) >= before.max(version(other)),
             "the active layout version decreased"
@@ -130,7 +130,7 @@ impl Layouts {
         self.change.as_ref()
     }
 
-    /// Returns whether no layout was ever settled and no change requested.
+    /// Returns whether the layout is still computed from the member set and no change was ever requested.
     pub(super) fn is_untouched(&self) -> bool {
         *self == Layouts::default()
     }
@@ -266,7 +266,7 @@ impl Membership {
         ))
     }
 
-    /// Returns whether the layout is still computed from the member set.
+    /// Returns whether the cluster is so new that its layout is still recomputed whenever the member set changes.
     pub(crate) fn is_founding(&self) -> bool {
         self.layouts.settled.is_none()
     }
@@ -326,8 +326,8 @@ impl Membership {
         }
     }
 
-    /// Advances `me` through the layout change as far as possible, and returns whether anything changed. `drained` means that
-    /// `me` uses the current owners and all its commands from earlier ownership epochs have ended.
+    /// Advances node `me` through the phases of the layout change, and returns whether anything changed. `drained` means that
+    /// `me` uses the current owners, and that all commands that it started with earlier owners have ended.
     pub fn advance(&mut self, me: NodeId, drained: bool) -> bool {
         let Some((_, course)) = self.course() else {
             return false;

@@ -37,19 +37,20 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | BACKUP_FORMAT_2
     | SHARED_STATE;
 
-/// The node understands the outcome sent with the reply to a forwarded command ([`crate::peer::Response::Finished`]).
+/// Feature bit: the node decodes the outcome (done, not done, unknown) of a forwarded command in
+/// [`crate::peer::Response::Finished`].
 pub const OUTCOMES: u64 = 1 << 13;
 
 /// The node verifies the identity of the peer that answers its handshake: see rule 15 (identity).
 pub const IDENTITY: u64 = 1 << 14;
 
-/// The node understands [`crate::peer::Response::Cleared`].
+/// Feature bit: the node can decode the peer response [`crate::peer::Response::Cleared`].
 pub(crate) const CLEAR_DOTS: u64 = 1 << 15;
 
-/// The node answers [`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog).
+/// Feature bit: the node lists its backups for peers ([`BackupCatalog`](crate::peer::FetchRequest::BackupCatalog)).
 pub(crate) const BACKUP_CATALOG: u64 = 1 << 17;
 
-/// The node evicts keys, and answers [`Fill`](crate::peer::ClusterRequest::Fill).
+/// Feature bit: the node supports key eviction and its peer request, [`Fill`](crate::peer::ClusterRequest::Fill).
 pub(crate) const EVICTION: u64 = 1 << 25;
 
 /// The node reads backups that are compressed and include ACL users.
@@ -58,7 +59,7 @@ pub(crate) const BACKUP_FORMAT_2: u64 = 1 << 23;
 /// The node stores JSON documents and Bloom filters.
 pub(crate) const MODULE_TYPES: u64 = 1 << 24;
 
-/// The node answers [`crate::peer::Request::Step`].
+/// Feature bit: the node supports the atomic commit protocol ([`crate::peer::Request::Step`]).
 pub const STEPS: u64 = 1 << 18;
 
 /// The node supports client-side caching: it serves [`KeyLog`](crate::peer::ClientRequest::KeyLog), decodes which client sent a write, and
@@ -68,11 +69,11 @@ pub(crate) const TRACKING: u64 = 1 << 26;
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub(crate) const SPREADS_COORDINATORS: u64 = 1 << 19;
 
-/// The node answers [`crate::peer::Request::Server`].
+/// Feature bit: the node shares server state, such as cluster-wide settings, with peers ([`crate::peer::Request::Server`]).
 pub(crate) const SHARED_STATE: u64 = 1 << 21;
 
-/// The feature bits of 0.2.0, the oldest supported peer version. They stay announced because 0.2.0 checks each one. This version
-/// checks them only in the handshake, since a member's stored record may lack some until that member restarts on a later version.
+/// The feature bits of 0.2.0, the oldest supported peer version. They are announced because 0.2.0 checks each one. This version
+/// requires them in the handshake, but not in stored member records, which may date from before an upgrade.
 const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
 
 /// Returns whether a node with these features may be a peer. Version 0.1.0 has only the lowest seven bits.
@@ -122,7 +123,6 @@ pub struct Member {
     pub name: String,
     /// The node's host name or IP address.
     pub host: String,
-    /// Port for clients.
     pub port: u16,
     /// Port for Redis Cluster clients; 0 if cluster mode is off.
     pub cluster_port: u16,
@@ -162,12 +162,11 @@ impl Member {
         put_bytes(out, &own);
     }
 
-    /// Decodes the output of [`Member::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Member> {
         Member::read_with(reader).map(|(member, _)| member)
     }
 
-    /// Decodes the output of [`Member::put_with`].
+    /// Decodes a member and the extension bytes that follow its fields.
     pub(crate) fn read_with(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_described(&mut own)?;
@@ -194,7 +193,7 @@ impl Member {
         put_varint(out, self.weight.into());
     }
 
-    /// Decodes the member fields of format 1.
+    /// Decodes the member fields that all versions of the membership encoding have.
     fn read_described(reader: &mut Reader) -> Decoded<Member> {
         Ok(Member {
             id: NodeId(reader.u64()?),
@@ -367,7 +366,6 @@ impl Membership {
         }
     }
 
-    /// Decodes the output of [`Membership::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Membership> {
         let format = reader.u8()?;
         let member: fn(&mut Reader) -> Decoded<Member> = match format {
@@ -398,7 +396,6 @@ impl Membership {
         })
     }
 
-    /// Encodes the membership for storage.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         self.put(&mut out);
@@ -423,7 +420,6 @@ impl Digest {
         out.put_u128(self.layout);
     }
 
-    /// Decodes the output of [`Digest::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Digest> {
         Ok(Digest {
             members: reader.u64()?,

@@ -32,7 +32,6 @@ impl Outlook {
         self.misses.iter().for_each(|id| out.put_u64(id.0));
     }
 
-    /// Decodes the output of [`Outlook::put`].
     pub fn read(reader: &mut Reader) -> Decoded<Outlook> {
         let uptime_ms = reader.u64()?;
         let count = reader.varint()? as usize;
@@ -59,7 +58,7 @@ struct Sight {
     began_ms: u64,
     ahead: i64,
     before: Option<i64>,
-    /// The estimate dates from an earlier connection, and the next reply replaces it.
+    /// The clock offset was measured on an earlier connection, so the peer's next reply replaces it.
     stale: bool,
 }
 
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn outlook_encoding_round_trips() {
+    fn ping_payload_of_uptime_and_unreachable_members_round_trips() {
         let sent = Outlook {
             uptime_ms: 7,
             misses: vec![NodeId(3), NodeId(u64::MAX)],

@@ -27,22 +27,21 @@ pub struct Standing {
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplicaSlot {
-    /// The node that fills the slot.
     pub(crate) node: NodeId,
     /// The owner that `node` substitutes for; `None` if `node` fills the slot as an owner.
     pub(crate) stands_in_for: Option<NodeId>,
     /// Whether the node counts in quorums.
     pub(crate) votes: bool,
-    /// The node's role in the quorum of the active owners and, during a layout change, in that of the pending owners.
+    /// The node's role in the quorum of the current owners, and in the second quorum that writes need during a layout change.
     pub(crate) roles: [QuorumRole; 2],
 }
 
 /// The role of a replica in the quorum of one owner set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QuorumRole {
-    /// The node is neither an owner in this set nor a stand-in for one.
+    /// The node does not count in this quorum, either as an owner or as a stand-in.
     Neither,
-    /// The node substitutes for an owner in this set.
+    /// The node counts in this quorum in place of an owner.
     StandIn,
     Owner,
 }
@@ -83,8 +82,8 @@ impl ReplicaSlot {
         }
     }
 
-    /// Returns whether this replica counts in the quorum of the active (`side` 0) or pending (1) owners. `strict` excludes
-    /// stand-ins.
+    /// Returns whether this replica counts in a quorum: that of the current owners (`side` 0), or the second one that writes need
+    /// during a layout change (`side` 1). `strict` excludes stand-ins.
     pub(crate) fn counts(&self, side: usize, strict: bool) -> bool {
         let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
         self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
@@ -100,7 +99,8 @@ pub(crate) struct ReplicaSlots {
 }
 
 impl ReplicaSlots {
-    /// Fills vacant slots when no stand-in is left: a node that is only an old owner substitutes for a new owner, and vice versa.
+    /// Fills vacant replica slots during a layout change when no stand-in is left: an outgoing owner stands in for an incoming
+    /// owner, and vice versa.
     fn let_others_sit(&mut self, vacant: impl Iterator<Item = ReplicaSlot>) {
         let one_sided = |replica_slot: &&mut ReplicaSlot| {
             replica_slot.votes
@@ -142,16 +142,16 @@ impl std::ops::Deref for ReplicaSlots {
 pub struct OwnershipEpoch {
     /// The active owners and their stand-ins.
     pub ring: Arc<Ring>,
-    /// See [`InForce::pending_owners`].
+    /// For each partition whose owners are changing: the second owner set, in which writes also need a quorum.
     pending_owners: BTreeMap<Partition, Vec<NodeId>>,
     /// Identifies the layout change in progress.
     change: Option<u128>,
-    /// See [`ClusterView::group`].
+    /// For each partition: the lowest-numbered partition that has the same owners.
     groups: Vec<Partition>,
 }
 
 impl OwnershipEpoch {
-    /// Creates an epoch for the current owners. Reuses the ring of `former` if the layout is unchanged.
+    /// Captures the current owners. Reuses the preference lists of `former` if the layout is unchanged.
     pub fn new(force: InForce, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
         let ring = former
             .map(|epoch| &epoch.ring)
@@ -185,7 +185,7 @@ pub struct ClusterView {
     coordinators: Vec<Option<NodeId>>,
     /// The slot map for Redis Cluster clients.
     pub slots: SlotMap,
-    /// For each partition: the highest replication factor at which this node is the only replica.
+    /// For each partition: this node is the only replica in databases whose replication factor is at most this number.
     sole: Vec<u8>,
     is_sole_everywhere: bool,
     has_steps: bool,
@@ -266,7 +266,7 @@ impl ClusterView {
             .preference(partition)
             .iter()
             .filter(|id| **id != self.me);
-        // An owner that does not count in quorums also gets a stand-in, if one is available.
+        // If this node does not count in quorums, any node that does count stands in for it and becomes a second replica.
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
@@ -310,7 +310,6 @@ impl ClusterView {
             .collect()
     }
 
-    /// Whether the owners of a partition are changing.
     pub fn is_changing(&self, partition: Partition) -> bool {
         self.epoch.pending_owners.contains_key(&partition)
     }
@@ -323,7 +322,7 @@ impl ClusterView {
             .map_or(&[], |others| self.ring.others_of(region, others))
     }
 
-    /// Returns the active and pending owners of a region.
+    /// Returns a region's owners; during a layout change, both the old and the new ones.
     pub(crate) fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners_of(region);
         let others = self
@@ -333,19 +332,19 @@ impl ClusterView {
         owners.iter().chain(others).copied().collect()
     }
 
-    /// Returns whether this node is an active or pending owner of a region.
+    /// Returns whether this node owns a region; during a layout change, in either the old or the new layout.
     pub fn holds(&self, region: Region) -> bool {
         self.owns_region(region) || self.pending_owners(region).contains(&self.me)
     }
 
-    /// Returns the live active and pending owners of a region, excluding this node.
+    /// Returns a region's live owners except this node; during a layout change, both the old and the new ones.
     pub(crate) fn live_holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let mut holders = self.holders(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
-    /// Returns the active and pending owners of `partition`, over all databases.
+    /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
     pub(crate) fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners(partition);
         let pending_owners = self.epoch.pending_owners.get(&partition);
@@ -483,13 +482,12 @@ impl ClusterView {
         self.ring.owners(partition).contains(&self.me)
     }
 
-    /// Whether this node owns a region.
     pub fn owns_region(&self, region: Region) -> bool {
         self.ring.owners_of(region).contains(&self.me)
     }
 
-    /// Returns whether this node owns the region's partition only in other databases. It may then coordinate the region while
-    /// none of the region's owners is ready.
+    /// Returns whether this node does not own the region, but owns its partition in a database with more replicas. Such a node
+    /// may coordinate the region while none of the region's owners is ready.
     pub(crate) fn is_proxy(&self, region: Region) -> bool {
         self.owns(region.partition) && !self.owns_region(region)
     }
@@ -559,7 +557,7 @@ impl ClusterView {
         self.is_whole || self.is_majority(region, |node| self.counts(node))
     }
 
-    /// Like [`ClusterView::has_majority`], including the owners that only another node reaches.
+    /// Returns whether a majority of a region's owners is available, either directly or through a relay node.
     pub(crate) fn reaches_majority(&self, region: Region) -> bool {
         self.is_whole
             || self.is_majority(region, |node| {

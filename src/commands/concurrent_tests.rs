@@ -169,7 +169,7 @@ fn concurrent_list_inserts_converge_without_interleaving() {
 }
 
 #[test]
-fn siblings_of_a_field_are_shown_and_resolved_by_their_context() {
+fn hash_field_siblings_can_be_read_and_resolved_with_a_context() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("HSET h f one");
     sides[1].run("HSET h f two");
@@ -238,7 +238,7 @@ fn field(reply: &Reply, name: &str) -> Reply {
 }
 
 #[test]
-fn siblings_of_an_element_of_a_list_are_shown_and_resolved_by_its_index() {
+fn list_element_siblings_can_be_read_and_resolved_by_index() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("RPUSH l a b c");
     exchange(&mut sides);

@@ -88,7 +88,7 @@ fn docs(spec: &'static Spec) -> Reply {
     }
     let arguments = parse(spec);
     if !arguments.is_empty() {
-        // Commands with one specification per key have no nested key arguments, so counting top-level keys suffices.
+        // Number the key arguments for `key_spec_index`. Commands with one key specification per key have no nested keys.
         let mut keys = 0;
         let arguments = arguments.into_iter().map(|one| {
             let at = if spec.access.len() > 1 { keys } else { 0 };
@@ -157,7 +157,7 @@ fn int(value: usize) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
-/// Returns the command tips for cluster clients: the declared ones, plus those derived from `spec.across`.
+/// Returns the command tips for `COMMAND INFO`: the declared ones, plus routing tips for multi-key commands.
 fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
     let derived: &[&str] = match spec.across {
         Across::Split(Combine::Sum) => &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -175,7 +175,7 @@ fn access(spec: &Spec, at: usize) -> Reply {
     flags(access_words(spec, at))
 }
 
-/// [`access_words_of_call`] as a reply.
+/// Returns the access flags (`RW`, `update` ...) of a call's key number `at`, as a reply.
 pub(crate) fn access_of_call(spec: &Spec, args: &[Bytes], at: usize) -> Reply {
     flags(access_words_of_call(spec, args, at))
 }
@@ -246,7 +246,7 @@ fn searched(spec: &Spec, searches: &[KeySearch]) -> Vec<Reply> {
             KeySearch::Unknown => (typed("unknown", Vec::new()), typed("unknown", Vec::new())),
         };
         let mut words = access_words(spec, nth).to_vec();
-        // A backward search can stop early, at a key whose name equals the keyword.
+        // Flag a backward keyword search as `incomplete`: it can stop early, at a key whose name equals the keyword.
         words.extend(matches!(search, KeySearch::AllAfter(_, ..0)).then_some("incomplete"));
         key_spec(flags(&words), begin, find)
     };

@@ -115,12 +115,10 @@ impl Classes {
     }
 }
 
-/// A keyspace event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub class: Classes,
     pub name: Bytes,
-    /// The database of the key.
     pub db: Db,
     pub key: Bytes,
     /// The affected hash fields.
@@ -143,7 +141,7 @@ impl Event {
 /// Returns the events for a call's changes since the draft's last savepoint, in Redis' order.
 pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
-    // During a read in a script, the draft still lists the previous write's changes.
+    // Reads cause no events. Return early, because in a script the draft still lists the previous write's changes.
     if matches!(call.spec.run, Handler::Read(_)) {
         return events;
     }
@@ -152,7 +150,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
             events.extend(of_key(call, draft.now(), &row, &became));
         }
     }
-    // Rows are listed in order of modification, but the source key's event must come first.
+    // When a key is renamed or moved, the source key's event must precede the target's, whichever was modified first.
     if let Some(Events::Moves(from, to)) = call.spec.events {
         events.sort_by_key(|event| [from, to].iter().position(|name| event.name == *name));
     }
@@ -164,7 +162,7 @@ pub(crate) fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
 
-/// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
+/// Returns whether a command wrote a key's rows without a change that `WATCH` detects, such as `SADD` of an existing member.
 pub(crate) fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
         !super::stream::has_changed_entries(became)
@@ -307,7 +305,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
     events
 }
 
-/// Builds the event for a command that ran in separate parts on several nodes.
+/// Builds a command's declared keyspace event for `key`, when the command ran key by key on several nodes.
 pub(crate) fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
     Event::new(class_of(spec), own_event(spec), db, key)
 }

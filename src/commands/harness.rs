@@ -217,7 +217,6 @@ pub(crate) struct TestReplica {
 }
 
 impl TestReplica {
-    /// An empty replica.
     pub(crate) fn new(actor: u64) -> TestReplica {
         redynamo::base::invariant::start_checking();
         TestReplica {
@@ -241,7 +240,6 @@ impl TestReplica {
         self.call(&inline::split(line.as_bytes()).expect("balanced quotes"))
     }
 
-    /// Runs a command.
     pub(crate) fn call(&mut self, args: &[Bytes]) -> Reply {
         self.answer(args).unwrap_or_else(CommandError::into_reply)
     }

@@ -23,7 +23,7 @@ enum TestAction {
     Receive,
 }
 
-/// A kind of collection whose elements are registers and counters at once.
+/// The test commands for a collection type whose elements can be both set and incremented: hashes or sorted sets.
 struct Family {
     /// Returns the command for an operation, if this type supports it.
     line: fn(usize, TestAction) -> Option<String>,
@@ -70,7 +70,7 @@ const SCORES: Family = Family {
 const ELEMENTS: usize = 6;
 const SIDES: usize = 3;
 
-/// (replica, operation, element, source replica if the operation receives changes)
+/// One test operation: (replica, action, element, replica to receive changes from).
 type Step = (usize, TestAction, usize, usize);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -131,7 +131,7 @@ impl World {
         received.insert(self.history.len() - 1);
     }
 
-    /// Delivers to `side` all missing changes that replica `from` has, in a permuted order.
+    /// Delivers to replica `side` the changes of replica `from` that it lacks, in an order permuted by `turn`.
     fn receive(&mut self, side: usize, from: usize, turn: usize) {
         let mut new: Vec<usize> = self.sides[from]
             .1

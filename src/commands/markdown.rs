@@ -81,7 +81,7 @@ fn row(spec: &Spec) -> String {
 fn remarks(spec: &Spec) -> String {
     spec.deprecated
         .map_or_else(String::new, |(since, instead)| {
-            // Redis marks arguments with an exclamation mark.
+            // Strip the `!` with which Redis' deprecation notes mark argument names.
             format!("deprecated since {since}: {}", instead.replace("`!", "`"))
         })
 }

@@ -9,6 +9,5 @@ pub(in crate::commands) enum Patch {
 
 /// Collects commands for a Redis replica.
 pub(in crate::commands) trait CommandSink {
-    /// Appends one command.
     fn command(&mut self, words: &[&[u8]]);
 }

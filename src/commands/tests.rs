@@ -107,7 +107,7 @@ fn incr_builds_on_a_string_value_and_set_replaces_the_counter() {
 }
 
 #[test]
-fn an_error_changes_nothing() {
+fn failed_command_leaves_the_key_and_clock_unchanged() {
     let mut replica = TestReplica::new(1);
     check(&mut replica, "SET k word", "OK");
     let before = (replica.cell("k"), replica.clock());
@@ -233,7 +233,7 @@ fn context_that_is_malformed_or_for_another_key_is_rejected() {
 }
 
 #[test]
-fn a_client_may_not_leave_more_siblings_than_the_limit() {
+fn dynamo_put_is_rejected_beyond_the_sibling_limit() {
     let mut replica = TestReplica::new(1);
     for _ in 0..crate::base::limits::MAX_SIBLINGS {
         check(&mut replica, "DYNAMO PUT k - v", "OK");
@@ -451,7 +451,7 @@ fn mset_with_an_incomplete_pair_writes_nothing() {
 }
 
 #[test]
-fn names_are_upper_case_and_unique() {
+fn command_names_are_upper_case_and_unique() {
     let mut seen = BTreeSet::new();
     for spec in everything() {
         let name = spec.full_name();
@@ -476,7 +476,7 @@ fn names_are_upper_case_and_unique() {
 }
 
 #[test]
-fn summaries_are_sentences() {
+fn command_summaries_are_short_complete_sentences() {
     for spec in everything() {
         let name = spec.full_name();
         assert!(
@@ -526,7 +526,7 @@ fn extent(argument: &Argument) -> (usize, bool) {
 }
 
 #[test]
-fn arity_follows_from_the_syntax() {
+fn command_arity_matches_its_documented_syntax() {
     // For these commands, Redis ignores extra arguments or checks their count in the handler.
     let lax = ["quit", "psync", "replconf", "hotkeys|start"];
     for spec in everything()

@@ -17,7 +17,7 @@ pub struct BackupConfig {
     pub(crate) schedule: Option<Schedule>,
     /// How many complete scheduled backups are kept; 0: all.
     pub(crate) keep: usize,
-    /// Whether `keep` was set, and is not just the default.
+    /// Whether `backup-keep` was set explicitly.
     pub(crate) keep_is_set: bool,
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct ClusterValues {
     records: Vec<SettingRecord>,
     /// The last value of each setting in the node's local configuration; `None` before the first start.
     declared: Option<Vec<SettingText>>,
-    /// The values written by `CONFIG REWRITE`. A flag may override the file, so the next start may see these or `declared`.
+    /// The values written by `CONFIG REWRITE`. Finding them in the file at the next start does not count as an operator's edit.
     rewritten: Vec<SettingText>,
 }
 
@@ -44,7 +44,7 @@ impl ClusterValues {
         xxh3_128(&self.records.to_bytes())
     }
 
-    /// Records a change that `node` makes now.
+    /// Records new values of cluster-wide settings, stamped with the current time and the id of the writing `node`.
     pub(crate) fn set(&mut self, settings: Vec<SettingText>, now_ms: u64, node: u64) {
         let after = self.records.iter().map(|it| it.stamp.0.saturating_add(1));
         let stamp = (after.fold(now_ms, u64::max), node);

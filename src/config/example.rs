@@ -22,7 +22,6 @@ const HEAD: &str = "\
 # include /etc/redynamo/conf.d/*.conf
 ";
 
-/// Renders the example `redynamo.conf`.
 pub(crate) fn render() -> String {
     let mut text = HEAD.to_owned();
     for group in GROUPS {

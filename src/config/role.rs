@@ -24,7 +24,7 @@ pub(crate) enum RoleSource {
         url: String,
         /// The `Authorization` header.
         token: Option<Secret>,
-        /// A file that overrides `token`.
+        /// A file that holds the `Authorization` header; takes precedence over `token`.
         token_file: Option<PathBuf>,
     },
     /// The instance metadata service of EC2.

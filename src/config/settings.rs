@@ -1,4 +1,4 @@
-//! The settings of a running node: texts for `CONFIG`, and the typed snapshot that everything else reads.
+//! The settings of a running node, both as text for `CONFIG` and as a typed snapshot for all other code.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -96,7 +96,7 @@ impl Settings {
         &self.users.declared
     }
 
-    /// Returns a declared user as parsed under `acl-pubsub-default allchannels`, if the node started without that setting.
+    /// Returns a configured ACL user as it would be under `acl-pubsub-default allchannels`; only if that setting is absent.
     pub(crate) fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }

@@ -154,7 +154,7 @@ struct Loader {
     renamed: Vec<(String, String)>,
     /// The `user` lines. They are parsed last, once the default permissions are known.
     users: Vec<Statement>,
-    /// The list settings that the current source has already added to.
+    /// The list-valued settings that the current source (file, environment or flags) has set. Further statements append to them.
     begun: Vec<&'static str>,
     /// Directives currently set to an unsupported value.
     refused: Vec<(&'static str, ConfigError)>,

@@ -14,9 +14,9 @@ pub struct Directive {
     pub name: &'static str,
     pub(crate) alias: Option<&'static str>,
     pub kind: SettingKind,
-    /// The canonical text of its default.
+    /// The default value, as `CONFIG GET` prints it.
     pub(crate) default: &'static str,
-    /// Whether `CONFIG SET` may change it.
+    /// Whether `CONFIG SET` may change the setting.
     pub change: Mutability,
     /// Which nodes `CONFIG SET` changes.
     pub scope: SettingScope,
@@ -33,9 +33,9 @@ pub struct Directive {
     pub(crate) accumulates: bool,
     /// Whether a statement without arguments stands for the empty value.
     pub(crate) may_be_bare: bool,
-    /// Whether `CONFIG SET` takes its value as one word, although a file may give several.
+    /// Whether `CONFIG SET` parses the value as one argument instead of splitting it at spaces.
     pub(crate) unsplit: bool,
-    /// Whether the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
+    /// Whether the slow log and `MONITOR` hide the setting's value, although `CONFIG GET` shows it.
     pub(crate) redacted: bool,
     /// The number of arguments per line written by `CONFIG REWRITE`; `None` for a single line.
     pub(crate) words_per_line: Option<usize>,
@@ -46,7 +46,7 @@ pub struct Directive {
 /// The part of a running node that is updated when a setting changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reload {
-    /// It is read where it is used, or handed to the node by `configure` in `server/cluster_settings.rs`.
+    /// No specific update: the setting is read on each use, or applied by `configure` in `server/cluster_settings.rs`.
     General,
     /// The store's sync policy.
     SyncPolicy,
@@ -108,7 +108,6 @@ impl Directive {
         }
     }
 
-    /// Sets the one-line description.
     const fn doc(self, doc: &'static str) -> Directive {
         Directive { doc, ..self }
     }
@@ -196,7 +195,7 @@ pub(super) const fn int(min: i128, max: i128) -> SettingKind {
     SettingKind::Int { min, max }
 }
 
-/// A size in bytes from `min` to `max`.
+/// Returns the type of a setting that is a size from `min` to `max` bytes.
 pub(super) const fn bytes(min: i128, max: i128) -> SettingKind {
     SettingKind::Bytes { min, max }
 }

@@ -1,4 +1,4 @@
-//! The canonical texts of all settings, and accessors that convert them.
+//! The values of all settings as normalized text, and accessors that parse them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::statement::decode;
 use super::table::{self, Directive};
 use super::types::Secret;
 
-/// Canonical texts by name; a directive that is missing has its default.
+/// The values of the settings as normalized text, by name. A missing setting has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Values {
     given: BTreeMap<&'static str, String>,

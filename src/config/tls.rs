@@ -12,7 +12,7 @@ const MAX_SESSIONS: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
     No,
-    /// The other side chooses.
+    /// Accepted but not required.
     Optional,
     Yes,
 }
@@ -42,7 +42,7 @@ pub struct TlsConfig {
     pub admin_port: Requirement,
     /// The certificate that this node presents.
     pub server: Option<KeyFiles>,
-    /// The certificate for outgoing connections, if it differs.
+    /// The certificate for outgoing connections, if it differs from the server certificate.
     pub client: Option<KeyFiles>,
     /// A file of trusted authorities.
     pub(crate) authority_file: Option<PathBuf>,

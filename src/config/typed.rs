@@ -61,7 +61,7 @@ pub struct Config {
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
     pub(crate) join: Vec<String>,
-    /// Whether creating a cluster requires a majority of the `join` nodes to report that they have none.
+    /// Whether creating a cluster requires a majority of the `join` nodes to report that they belong to no cluster.
     pub(crate) found_by_majority: bool,
     /// Whether joining a cluster that holds data is only staged, until an operator commits the layout change.
     pub(crate) join_staged: bool,
@@ -70,7 +70,7 @@ pub struct Config {
     pub(crate) cluster_name: String,
     /// The secret with which nodes authenticate each other.
     pub(crate) cluster_secret: Option<Secret>,
-    /// A second secret that is accepted as well.
+    /// A second cluster secret that is also accepted, so that the secret can be rotated.
     pub(crate) alternate_secret: Option<Secret>,
     /// This node's failure zone.
     pub(crate) zone: String,
@@ -90,7 +90,6 @@ pub struct Config {
     pub write_quorum: u8,
     /// The number of zones that must acknowledge a write.
     pub(crate) write_zones: u8,
-    /// Whether read leases are given and used.
     pub(crate) read_leases: bool,
     /// Whether the first owner of each partition coordinates it.
     pub(crate) spread_coordinators: bool,
@@ -104,7 +103,7 @@ pub struct Config {
     pub(crate) fsync: Fsync,
     /// Bytes that must be free on the disk; 0: no limit.
     pub(crate) disk_free_min: u64,
-    /// How long a write may make no progress; `None`: for ever.
+    /// How long a disk write may make no progress before it counts as hung; `None`: no limit.
     pub(crate) disk_stall_timeout: Option<Duration>,
     /// The time between two scrubs; none if they run only on request.
     pub(crate) scrub_interval: Option<Duration>,
@@ -119,7 +118,7 @@ pub struct Config {
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
     pub(crate) background_throttle: bool,
-    /// The target for the 99th percentile of command latency; `None`: derived.
+    /// The p99 command latency above which background work is throttled; `None`: chosen automatically.
     pub(crate) background_limit: Option<Duration>,
     /// The minimum rate of throttled background work, in bytes per second.
     pub(crate) background_floor: u64,
@@ -145,7 +144,7 @@ pub struct Config {
     pub(crate) script_timeout_ms: u64,
     /// The maximum keys tracked for client-side caching; 0: no limit.
     pub(crate) tracked_keys: usize,
-    /// Whether the costly assertions run too.
+    /// Whether expensive internal assertions are enabled.
     pub check_invariants: bool,
     /// Whether `redis-version` is 7.2.
     pub(crate) announces_7_2: bool,
@@ -173,7 +172,7 @@ pub struct Config {
     pub(crate) latency_tracking: bool,
     /// The latency percentiles to report, separated by spaces.
     pub(crate) latency_percentiles: String,
-    /// Without a password, serve this machine only.
+    /// Whether only local clients are served when no password is set.
     pub(crate) protected_mode: bool,
     /// Password of clients.
     pub(crate) requirepass: Option<Secret>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bind {
-    /// An IP address or host name; `*` and `::*` of the directive are `0.0.0.0` and `::` here.
+    /// An IP address or host name. The wildcards `*` and `::*` are stored as `0.0.0.0` and `::`.
     pub(crate) host: String,
     /// Whether the node starts even if the address is unavailable.
     pub(crate) optional: bool,
@@ -152,7 +152,7 @@ impl Supervised {
 pub(crate) struct OutputLimit {
     /// Bytes at which the client is disconnected at once; 0: none.
     pub(crate) hard: u64,
-    /// Bytes above which the client has `soft_for` to catch up; 0: none.
+    /// The buffer size in bytes that disconnects a client if it is exceeded for `soft_for`; 0: no limit.
     pub(crate) soft: u64,
     /// How long the output buffer may exceed `soft`.
     pub(crate) soft_for: Duration,

@@ -1,4 +1,4 @@
-//! Users as files declare them: `user` lines of the configuration, or the `aclfile`.
+//! Reads and writes the ACL users in the configuration's `user` lines and in the `aclfile`.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use crate::commands::acl::{Declared, User, is_word};
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
     pub(super) declared: Declared,
-    /// The declared users as parsed under `acl-pubsub-default allchannels`, if that setting is absent.
+    /// The configured ACL users as they would be under `acl-pubsub-default allchannels`; only if that setting is absent.
     pub(super) with_all_channels: Option<Declared>,
 }
 

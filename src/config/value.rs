@@ -14,7 +14,7 @@ pub enum SettingKind {
         min: i128,
         max: i128,
     },
-    /// A whole number written in octal, from 0.
+    /// A non-negative integer in octal.
     Octal {
         max: u32,
     },

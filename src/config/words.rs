@@ -1,5 +1,5 @@
-//! Lines to words and back, with redis.conf's quoting: `"..."` with `\n \r \t \b \a \xHH` and `\` before anything else,
-//! `'...'` with `\'`; a closing quote is followed by a blank or the end.
+//! Splits lines into words and quotes words, by the rules of redis.conf. Double quotes allow C-style and `\xHH` escapes, single
+//! quotes only `\'`. A closing quote must be followed by whitespace or the end of the line.
 
 use std::iter::Peekable;
 use std::str::Bytes;

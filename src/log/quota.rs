@@ -50,7 +50,6 @@ impl Said {
 }
 
 impl<W> Quota<W> {
-    /// A rate limiter for the lines written to `output`.
     pub(crate) fn new(output: W) -> Quota<W> {
         Quota {
             output,

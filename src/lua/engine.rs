@@ -30,7 +30,7 @@ const COMPILED: u64 = 8 * 1024 * 1024;
 /// The number of Lua instructions between checks whether to stop the script: a fraction of a millisecond.
 const PACE: u32 = 10_000;
 
-/// A script whose source contains this word may call a command with thousands of arguments.
+/// A script that contains this word may pass thousands of arguments, so it gets a `redis.call` that accepts that many.
 const SPREADS: &[u8] = b"unpack";
 
 /// An interpreter that holds more bytes than this after a script is discarded, so that the next script has nearly the full limit.
@@ -40,7 +40,7 @@ const KEPT: usize = MEMORY / 8;
 const ENDED: &str = "Script must end";
 
 thread_local! {
-    /// Empty while a script runs, so that a nested run gets its own interpreter.
+    /// This thread's idle Lua interpreter. `None` while a script runs, so that a nested run creates its own.
     static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
@@ -170,7 +170,7 @@ struct Engine {
     /// The RESP version in which the script receives command replies.
     protocol: Rc<Cell<Protocol>>,
     native: Table,
-    /// A marker argument that is followed by an argument count and a table of arguments.
+    /// A sentinel first argument of `redis.call`. It signals that the real arguments follow as a count and a table.
     many: Table,
 }
 
@@ -327,7 +327,7 @@ impl Engine {
         host: &mut dyn ScriptHost,
     ) -> mlua::Result<Reply> {
         let (lua, watch) = (&self.lua, &self.watch);
-        // Under a memory limit, creating each value costs a protected call. Lift the limit while building KEYS and ARGV.
+        // Lift the memory limit while building KEYS and ARGV: under a limit, mlua wraps each allocation in a slow `pcall`.
         lua.set_memory_limit(0)?;
         let (keys, args) = (strings(lua, run.keys)?, strings(lua, run.args)?);
         let (done, value): (bool, Value) = lua.scope(|scope| {
@@ -377,7 +377,8 @@ impl Engine {
                 text.as_bytes(),
             ))))
         };
-        // Only the prelude can pass the marker tables: `native` requests an ACL check, and `many` precedes a table of arguments.
+        // Detect the sentinel arguments that only `prelude.lua` can pass: `native` requests an ACL check, and `many` means that
+        // the arguments come in a table.
         let is =
             |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
         let (asks, args) = match args.make_contiguous() {
@@ -427,7 +428,7 @@ impl Engine {
                 Err(mlua::Error::external(Raised::Command(text)))
             }
             Called::Answered(reply) => {
-                // If the converted reply is certain to fit, lift the memory limit to avoid a protected call per value.
+                // Lift the memory limit if the reply surely fits: under a limit, mlua wraps each allocation in a slow `pcall`.
                 let most = most_memory(lua);
                 let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
                 lua.set_memory_limit(if fits { 0 } else { most })?;
@@ -445,7 +446,7 @@ impl Engine {
     }
 }
 
-/// Returns the memory limit until the next hook call. A hard limit is needed because one instruction can allocate any amount.
+/// Returns Lua's memory limit until the next periodic check. A hard limit is needed: one instruction can allocate any amount.
 fn most_memory(lua: &Lua) -> usize {
     let more = (HEADROOM.free() / 2).max(LEAST_MORE);
     MEMORY.min(lua.used_memory().saturating_add(more))
@@ -483,7 +484,7 @@ fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
         _ => Vec::new(),
     };
     let Value::Table(table) = value else {
-        // Lua had no memory left to record the error's location.
+        // The error is not a table if Lua had no memory left to record its source location.
         let said = match value {
             Value::String(text) => text.to_string_lossy(),
             _ => "execution failure".to_owned(),

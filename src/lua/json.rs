@@ -51,7 +51,7 @@ const DEFAULT: Settings = Settings {
 /// The hard limit on nesting, regardless of the script's settings, because each level uses thread stack.
 const MAX_DEPTH: i64 = 200;
 
-/// The field of a metatable that makes a table an array even if it is empty, and the name of such a metatable in the registry.
+/// The metatable field that makes `cjson` encode even an empty table as an array. Also that metatable's Lua registry key.
 const ARRAY_MARK: &str = "__is_cjson_array";
 
 /// The library's settings, which are reset between scripts.
@@ -59,7 +59,7 @@ const ARRAY_MARK: &str = "__is_cjson_array";
 pub(super) struct Json(Rc<Cell<Option<Settings>>>);
 
 impl Json {
-    /// Creates the metatable of decoded arrays. The prelude gives it its field, and makes it read-only.
+    /// Creates the metatable that marks decoded JSON arrays. `prelude.lua` sets its marker field and makes it read-only.
     pub(super) fn array_metatable(lua: &Lua) -> mlua::Result<Table> {
         let table = lua.create_table()?;
         lua.set_named_registry_value(ARRAY_MARK, &table)?;

@@ -42,7 +42,6 @@ fn is_too_long(bytes: usize) -> bool {
 
 /// Runs the commands that a script calls.
 pub trait ScriptHost {
-    /// Runs a command.
     fn call(&mut self, args: Arguments) -> Called;
 
     /// Returns whether the script's user may run a command, or `None` for an unknown command.
@@ -77,9 +76,9 @@ pub struct ScriptInput<'a> {
     pub overseer: Arc<dyn Overseer>,
 }
 
-/// Why a function of a library failed.
+/// Why a function of a built-in Lua library, such as `cjson`, failed.
 enum Failure {
-    /// The script is told.
+    /// An error message that is raised in the script.
     Message(Cow<'static, str>),
     /// The interpreter itself has failed.
     Lua(mlua::Error),

@@ -202,8 +202,8 @@ fn pack_integer(value: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Packs a length. A length under `below` goes into the type byte `mark`. Others follow one of `marks`, the type bytes for
-/// lengths of one (optional), two and four bytes.
+/// Writes a MessagePack length header. A length less than `below` is ORed into the type byte `mark`. Longer lengths use `marks`,
+/// the type bytes of the 8-bit (optional), 16-bit and 32-bit forms.
 fn pack_length(
     length: usize,
     (mark, below): (u8, usize),

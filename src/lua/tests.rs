@@ -26,7 +26,7 @@ impl ScriptHost for Echo {
     }
 }
 
-/// Stops a script after this many checks.
+/// Stops a script after the interpreter has polled for a stop request this many times.
 struct After(AtomicU32);
 
 impl Overseer for After {
@@ -274,7 +274,7 @@ fn unbounded_recursion_or_allocation_does_not_crash_the_interpreter() {
     }
 }
 
-/// These calls cannot be interrupted, and Lua's built-in functions visit every index of a sparse table.
+/// Lua's `table` functions cannot be interrupted, and would visit every index of a huge sparse table.
 #[test]
 fn table_functions_reject_huge_sparse_arrays() {
     let keys: String = (1..30).map(|at| format!(", [{}] = 1", 1 << at)).collect();

@@ -13,10 +13,10 @@ use super::headroom::HEADROOM;
 /// Redis' error reply for insufficient memory.
 pub(crate) const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
-/// Smaller values are not counted against the budget, because the limits of their queues bound them.
+/// Values below this size are not counted against the memory budget, because queue limits already bound them.
 pub(crate) const COUNTED_FROM: usize = 1 << 20;
-/// The memory overhead of a changed row until it is stored and replicated: its version, the row and its entry in a delta. Each
-/// small argument of a command may become a row.
+/// The estimated memory overhead of one changed row until it is stored and replicated. Each small argument of a command may
+/// become a row.
 pub(crate) const CHANGED_ROW_BYTES: usize = 768;
 
 /// A count of bytes in use, with a limit.
@@ -25,7 +25,7 @@ pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
     shares: AtomicUsize,
-    /// Only [`Budget::enter`] checks this limit.
+    /// The maximum number of entries in a queue. Only [`Budget::enter`] checks this limit.
     max_shares: usize,
 }
 
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_count_until_their_last_slice_is_dropped() {
+    fn a_buffer_counts_against_the_budget_until_its_last_slice_is_dropped() {
         let budget = Arc::new(Budget::default());
         budget.set_limit(10);
         let bytes = budget.take(8).unwrap().attach(vec![0; 8]);

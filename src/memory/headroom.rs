@@ -65,7 +65,7 @@ pub(crate) struct NoHeadroom;
 #[derive(Debug)]
 pub(crate) struct Growth {
     headroom: &'static Headroom,
-    /// The total bytes reported through [`Growth::keep`].
+    /// The total bytes that the operation has reported as retained.
     kept: usize,
     /// The thread's net allocated bytes when the operation began.
     began: u64,
@@ -88,7 +88,7 @@ impl Headroom {
         }
     }
 
-    /// Sets the memory limit; `usize::MAX` means none. Only the first call sets the gauge.
+    /// Sets the memory limit; `usize::MAX` means none. `gauge` measures memory usage, and is ignored after the first call.
     pub(crate) fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
         self.gauge.get_or_init(|| gauge);
         self.limit.store(bytes, Ordering::Relaxed);
@@ -116,15 +116,15 @@ impl Headroom {
         self.free_for(Some(bytes)) >= bytes
     }
 
-    /// Like [`Headroom::fits`], for an immediate allocation. Less than [`STEP`] always fits.
+    /// Fails if allocating `bytes` would exceed the memory limit. Less than [`STEP`] bytes always fit.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), NoHeadroom> {
         (bytes < STEP || self.fits(bytes))
             .then_some(())
             .ok_or(NoHeadroom)
     }
 
-    /// Checks that a permanently resident structure may grow to `bytes`. Listing it or sending it to a peer needs several copies
-    /// at once.
+    /// Checks that free memory allows a long-lived structure to grow to `bytes`, including the temporary copies needed to list it
+    /// or send it to a peer.
     pub(crate) fn check_kept(&self, bytes: usize) -> Result<(), NoHeadroom> {
         self.check(bytes.saturating_mul(8))
     }
@@ -235,7 +235,7 @@ mod tests {
         static TAKEN: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// Returns a headroom with a limit of 100 MiB, of which 60 MiB plus `TAKEN` are resident.
+    /// Returns a test headroom with a 100 MiB limit. It reports 60 MiB plus the test's simulated allocations as resident.
     fn limited() -> &'static Headroom {
         let headroom = Box::leak(Box::new(Headroom::new()));
         let gauge = MemoryGauge {

@@ -1,8 +1,7 @@
 //! Divides `maxmemory` among caches, memtables and queues.
 //!
-//! Shares are fixed, because a shrinking cache returns little memory to the system: the remaining rows occupy most of its pages.
-//! The row cache shrinks to offset slow growth that has no share, such as fragmentation. Fast growth, as in a command, is limited
-//! by the [headroom](crate::memory).
+//! Each component gets a fixed share, because shrinking a cache frees few whole pages. The row cache does shrink to offset slow
+//! unbudgeted growth, such as fragmentation. Fast growth, as in a command, is limited by the [headroom](crate::memory).
 
 const MIB: u64 = 1 << 20;
 /// The minimum effective `maxmemory`.
@@ -11,7 +10,7 @@ const LEAST: u64 = 128 * MIB;
 const BASE: u64 = 40 * MIB;
 /// The maximum size of a write-ahead log segment. A larger one would save little compaction work.
 const LARGEST_SEGMENT: u64 = 64 * MIB;
-/// The peak memory of the memtables, in log segments: four memtables, each with an index as large as its rows.
+/// The peak memory of the memtables, as a multiple of the log segment size: four memtables, each doubled by its index.
 const SEGMENTS: u64 = 8;
 /// The bytes of `maxmemory` needed per client: about twice the memory of a client that is waiting to be served.
 const CLIENT_BYTES: u64 = 12 << 10;
@@ -21,7 +20,7 @@ const CLIENT_BYTES: u64 = 12 << 10;
 pub(crate) struct MemoryShares {
     /// The limit for the whole process.
     pub(crate) all: u64,
-    /// Whether `maxmemory` is configured. The default limit excludes large values in flight, and causes no refusals.
+    /// Whether `maxmemory` is set. If not, the process limit excludes large values in flight, and exceeding it refuses no work.
     pub(crate) is_set: bool,
     /// The size of the row cache.
     pub(crate) rows: u64,
@@ -50,7 +49,7 @@ pub(crate) struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// The shares on a machine with `total` bytes of memory.
+    /// Divides the memory among the components, on a machine with `total` bytes of RAM.
     pub(crate) fn within(
         total: u64,
         maxmemory: Option<u64>,
@@ -58,12 +57,12 @@ impl MemoryShares {
     ) -> MemoryShares {
         let all = maxmemory.unwrap_or(total / 4).max(LEAST);
         let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
-        // Three fifths, so that a machine with 1 GB accepts a value of 512 MB.
+        // Allow large values three fifths of RAM, so that a machine with 1 GB accepts a value of 512 MB.
         let chosen = if total > 0 { total / 5 * 3 } else { u64::MAX };
         let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
         let others = BASE + blocks + segment * SEGMENTS + maxmemory.map_or(0, |_| in_flight);
         let min_rows = all / 64;
-        // Queues are limited only if `maxmemory` is set. They are seldom full together, so their shares overlap the others.
+        // Queues are limited only if `maxmemory` is set. They are seldom all full, so no memory is set aside for them.
         let queue = |one_in: u64| maxmemory.map_or(usize::MAX, |_| as_size(all / one_in));
         MemoryShares {
             all,
@@ -96,8 +95,8 @@ impl MemoryShares {
         next.min(self.rows).max(self.min_rows)
     }
 
-    /// Returns the resident size at which work is refused: 2 % above the limit, which leaves most of a 10 % tolerance for
-    /// allocations too small to refuse. The store keeps the shares that it was `opened` with.
+    /// Returns the resident size at which work is refused: 2 % above `maxmemory`, so that small unchecked allocations stay within
+    /// 10 %. The store cannot shrink, so any extra memory that it was given at startup (`opened`) is added.
     pub(crate) fn ceiling(&self, opened: &MemoryShares) -> usize {
         let beyond = opened.of_store().saturating_sub(self.of_store());
         let ceiling = self.all.saturating_add(self.all / 50 + beyond);
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn lowering_maxmemory_keeps_the_initial_memory_of_the_store() {
+    fn lowered_maxmemory_still_allows_for_store_memory_sized_at_startup() {
         let [opened, lowered] =
             [None, Some(200 * MIB)].map(|it| MemoryShares::within(16 * GIB, it, None));
         assert_eq!(opened.ceiling(&opened), usize::MAX);

@@ -13,7 +13,7 @@ use super::HEADROOM;
 
 /// The number of permits of a [`Turnstile`].
 const PLACES: usize = 128;
-/// Concurrent work may carry 1/64 of the memory limit, because a value is copied about eight times until three replicas have
+/// Concurrent requests may total 1/64 of the memory limit, because a value is copied about eight times before three replicas have
 /// stored it.
 const BYTES_ONE_IN: usize = 64;
 

@@ -151,13 +151,13 @@ impl Split {
 /// How a stale row was detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// By a read from several replicas.
+    /// A quorum read found the stale row.
     Read,
-    /// By anti-entropy.
+    /// Anti-entropy found the stale row.
     Sync,
-    /// By hinted handoff.
+    /// A delivered hint updated the stale row.
     Hint,
-    /// By a change that arrived before an earlier change of the same row.
+    /// A delta revealed that the replica had missed an earlier change of the row.
     Gap,
 }
 

@@ -20,7 +20,7 @@ use crate::base::invariant::check;
 /// Builds the response to one scrape.
 pub struct MetricsPage {
     recorder: PrometheusRecorder,
-    /// The lines of histograms and fractional counters.
+    /// The rendered Prometheus text of histograms and floating-point counters.
     rest: String,
 }
 
@@ -69,7 +69,6 @@ impl MetricsPage {
         }
     }
 
-    /// Writes a gauge.
     pub(crate) fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
         check_kind(metric, MetricKind::Gauge);
         self.recorder
@@ -82,12 +81,12 @@ impl MetricsPage {
         self.gauge(metric, labels, value as f64);
     }
 
-    /// Writes a counter with fractions that has no labels.
+    /// Writes a floating-point counter that has no labels.
     pub(crate) fn fractions(&mut self, metric: &Metric, value: f64) {
         self.fractions_by::<[&str; 0], &str>(metric, [([], value)]);
     }
 
-    /// Writes a counter with fractions, with the labels of all its series.
+    /// Writes all series of a floating-point counter, each given as label values and a value.
     pub(crate) fn fractions_by<L: AsRef<[S]>, S: AsRef<str>>(
         &mut self,
         metric: &Metric,
@@ -106,7 +105,7 @@ impl MetricsPage {
         }
     }
 
-    /// Writes a histogram, with the labels of all its series.
+    /// Writes all series of a histogram, each given as label values and bucket counts.
     pub(crate) fn histogram<L: AsRef<[S]>, S: AsRef<str>>(
         &mut self,
         metric: &Metric,
@@ -198,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metrics_page_renders_only_its_own_values() {
+    fn a_scrape_renders_its_values_and_none_from_earlier_scrapes() {
         let mut page = MetricsPage::new();
         page.count(&COMMANDS, &["get", "ok"], 3);
         page.count(&COMMANDS, &["a\"b", "ok"], 1);

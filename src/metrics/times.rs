@@ -24,7 +24,7 @@ pub(crate) fn bucket_of(micros: u64) -> usize {
     }
 }
 
-/// The bucket up to which each bound is twice the one before.
+/// The index of the last histogram bucket whose upper bound is twice the previous bound.
 const DOUBLING: usize = 12;
 
 /// The maximum number of series in one histogram.

@@ -12,8 +12,7 @@ use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 pub enum WriteOutcome {
     /// The written versions are live, and no visible concurrent version exists.
     Stands,
-    /// A later command saw and replaced some of the written versions. The rows cannot show whether there was a conflict before
-    /// that.
+    /// A later command replaced some of the written versions, so the rows cannot show whether the write had a conflict.
     Replaced,
     /// The row has a visible concurrent version that the command did not see.
     Contested,
@@ -103,7 +102,7 @@ fn sets_values(change: &RowChange) -> bool {
     !only_ends && !adds_shares(change)
 }
 
-/// Returns whether a version contributes to a counter: it is the latest of its share, and is neither replaced nor expired.
+/// Returns whether a version contributes to a counter: it holds an actor's latest sum, and is neither cancelled nor expired.
 fn counts(version: &Version, cell: &Cell, now: u64) -> bool {
     let Some((share, _)) = share_of(version) else {
         return false;

@@ -20,8 +20,8 @@ pub struct Delta {
     /// Versions that the command saw and left in place, such as an increment's base value or the target of an EXPIRE. They are
     /// not conflicts. Set only for conditional commands.
     pub kept: Vec<Dot>,
-    /// The command's first dot, set if the command superseded some of its own dots. A replica that lacks those has not missed an
-    /// earlier write. For a range tombstone, see [`Delta::dot_of_clear`].
+    /// The command's first dot, set if the command overwrote its own versions. Replicas never receive those versions, and must
+    /// not mistake them for missed writes. For a range tombstone, see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
     /// The reply that replicas of version 0.2.0 return if the write is resent. Sent but not stored.
     pub answered: Option<Box<Answered>>,
@@ -70,8 +70,8 @@ impl Delta {
             && self.rows.iter().all(|(_, change)| adds_shares(change))
     }
 
-    /// Returns the incremented rows if the command saw a version that `clock` lacks. The client's result includes that version,
-    /// so a replica without it could return the same number again.
+    /// Returns the incremented counter rows if the command read a version that a replica with `clock` lacks. That replica must
+    /// fetch the rows, or a later `INCR` there could return the same number again.
     pub(crate) fn counters_ahead_of(
         &self,
         clock: &Clock,
@@ -92,8 +92,8 @@ impl Delta {
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
-    /// Returns the dot that represents a range tombstone or a delta without rows in clocks, so that `WAIT` can check which
-    /// replicas have it. No version has this dot. A 0.2.0 node ignores it, and receives it with the next clock join.
+    /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
+    /// version has this dot. A 0.2.0 node ignores it, and receives it with the next clock join.
     pub(crate) fn dot_of_clear(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())

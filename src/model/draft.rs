@@ -56,8 +56,8 @@ pub struct DraftContext {
     pub actor: ActorId,
     /// The last dot counter issued in the region. The draft continues from it.
     pub counter: u64,
-    /// Counter shares that began at or before this dot counter must not be extended, because this node may have lost their latest
-    /// sums: see rule 3 (counters).
+    /// This node may have lost its increments up to this dot counter, so it must not add to the running sums that it had started
+    /// by then: see rule 3 (counters).
     pub forgot: u64,
 }
 
@@ -66,7 +66,6 @@ pub struct DraftContext {
 pub enum Ttl {
     /// Replaces the time to live with a new deadline, or removes it.
     Set(Deadline),
-    /// Keeps the current time to live.
     Keep,
 }
 
@@ -124,7 +123,6 @@ struct Collections {
 /// A row that a draft changed.
 #[derive(Debug, Clone)]
 pub struct Changed {
-    /// The encoded row key.
     pub row: Bytes,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -150,7 +148,7 @@ impl Changed {
         }
     }
 
-    /// Returns whether the change removed a counter share, as SET or DEL does, instead of adding to it.
+    /// Returns whether the change discarded a counter's increments, as SET or DEL does.
     pub(crate) fn takes_sums(&self) -> bool {
         let goes_on = |name: Dot| {
             self.after
@@ -297,7 +295,7 @@ impl<'a> Draft<'a> {
         Ok(self.row(key)?.cell.clone())
     }
 
-    /// Returns the committed cell of `key`. This read does not affect [`Draft::is_conditional`].
+    /// Returns the committed cell of `key`, without marking the command as dependent on the data that it read.
     pub(crate) fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.head(&row)
@@ -419,8 +417,8 @@ impl<'a> Draft<'a> {
         Ok(row.visible().is_some())
     }
 
-    /// Deletes the expired data of `key`, and returns whether there was any. A field with its own deadline is deleted only if
-    /// `may` accepts it.
+    /// Deletes the expired data of `key`, and returns whether there was any. The predicate `may` selects which expired hash
+    /// fields to delete.
     pub(crate) fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
@@ -528,7 +526,7 @@ impl Row {
                 !self.cell.holds(*dot),
                 "version {dot} is marked as superseded but is still in its row"
             );
-            // See rule 8 (client contexts).
+            // A client's context must not supersede a dot that is not issued yet. See rule 8 (client contexts).
             check!(
                 dot.actor != actor || is_issued(dot),
                 "version {dot} was superseded before it was issued"
@@ -541,7 +539,7 @@ impl Row {
                 self.made.contains(&dot),
                 "version {dot} was added to its row but is not marked as new"
             );
-            // See rule 3 (counters).
+            // An actor may add only to its own running sum, and only if it cannot have lost updates. See rule 3 (counters).
             if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
                     share.actor == actor && share.counter > forgot,

@@ -221,7 +221,7 @@ fn increment_rejects_non_integers_and_overflow() {
     });
 }
 
-/// After an unclean stop the stored sum may be lower than the one that peers have, so the share must not be extended.
+/// After a crash, an actor's stored counter sum may be older than its peers' copy, so the actor must start a new sum.
 #[test]
 fn an_actor_reuses_its_counter_share_but_starts_a_new_one_after_data_loss() {
     let mut rows = Rows::new(1);
@@ -422,7 +422,6 @@ fn a_context_with_a_dot_that_this_node_never_issued_is_rejected() {
     });
 }
 
-/// An operation on a key.
 #[derive(Debug, Clone)]
 enum Verb {
     Set(i64),

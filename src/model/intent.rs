@@ -16,7 +16,7 @@ use crate::causality::{Clock, Dot, Text};
 use crate::ring::Token;
 use crate::ring::partition::Partitions;
 
-/// Identifies a key's lock. Keys with equal tokens share a lock.
+/// Identifies a key's lock by database and key hash. Keys with equal hashes share a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub Db, pub Token);
 
@@ -95,7 +95,7 @@ impl Intent {
         self.pieces.iter().any(|piece| piece.large().is_some())
     }
 
-    /// Encodes `deltas` in the format of [`Intent::pieces`].
+    /// Encodes `deltas` for an intent: first their large values, then the deltas, which refer to those values by index.
     pub(crate) fn pieces_of(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
         let mut pieces = Vec::new();
         let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::weight).sum());
@@ -142,7 +142,7 @@ impl Intent {
     }
 }
 
-/// Finds the reply to an attempt in [`Intent::replies`].
+/// Returns the reply that an intent stores for one attempt of a forwarded write.
 pub(crate) fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
     let mut reader = Reader::new(replies.clone());
     std::iter::from_fn(|| Some((reader.u64().ok()?, reader.bytes().ok()?)))
@@ -154,7 +154,8 @@ pub(crate) fn reference(number: u64, len: usize) -> Text {
     LargeText::Lent(Loan { number, len }).into()
 }
 
-/// Calls `other` with the row key and each piece of the delta's new values, and substitutes any representation that it returns.
+/// Passes each new value or patch write of the delta, with its row key, to `other`, and substitutes any representation that it
+/// returns.
 pub(crate) fn replace_pieces(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
@@ -178,7 +179,7 @@ pub(crate) fn mark(actor: ActorId, (changed, counter): &mut RegionChanges) {
     }
 }
 
-/// Builds the delta for changes that have passed through [`mark`] and whose dots begin at `first`.
+/// Builds the delta for a step's changed rows in one region. `first` is the first dot that the step issued there.
 pub(crate) fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
     let has_unused =
@@ -213,9 +214,8 @@ impl Fence {
 pub struct DotSource {
     /// The last dot already issued. The draft continues after it.
     pub last: Dot,
-    /// See [`DraftContext::forgot`](super::DraftContext::forgot).
+    /// The dot counter up to which the coordinator may have lost its own counter increments.
     pub forgot: u64,
-    /// The region's clock.
     pub clock: Clock,
 }
 

@@ -1,5 +1,5 @@
-//! Looking at what a key holds, whether rows are only read or are being changed: [`KeyReader`] is what a [`View`] and a
-//! [`Draft`](super::Draft) have in common. Single elements, several, pages in order, counts; never a whole collection.
+//! [`KeyReader`] is the read interface that a [`View`] and a [`Draft`](super::Draft) share. It reads single elements, ordered
+//! pages and counts, and never loads a whole collection.
 
 use std::sync::Arc;
 
@@ -20,26 +20,25 @@ use crate::causality::{Cell, KindSummary, Payload, Version};
 /// The default number of rows per page. Most collections fit in one page.
 pub(crate) const PAGE: usize = 256;
 
-/// An element within this distance of either end is found by scanning, without a rank lookup.
+/// An element within this distance of either end of its collection is found by scanning, without a rank lookup.
 pub(crate) const NEAR: u64 = 32;
 
 /// The data types that a key holds at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyContents {
-    /// A string or counter.
+    /// Whether the key holds a string or counter.
     pub text: bool,
     /// The key's collections, sorted by type.
     pub parts: SmallVec<[HeldKind; 1]>,
-    /// When the collections end.
+    /// The expiry time of the key's collections.
     pub ends: Deadline,
 }
 
 /// The type and size of one collection under a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldKind {
-    /// Which kind.
     pub kind: Kind,
-    /// How many elements.
+    /// The number of elements.
     pub count: u64,
     /// Elements written at or before this time have expired with the key, and are not counted.
     pub(crate) hidden_until: Option<u64>,
@@ -55,7 +54,7 @@ impl KeyContents {
             .or(self.text.then_some(Kind::Text))
     }
 
-    /// What there is of `kind`.
+    /// Returns the key's collection of type `kind`, if it has one.
     pub fn part(&self, kind: Kind) -> Option<HeldKind> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }
@@ -118,7 +117,7 @@ pub(crate) fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     text.into_iter().chain(whole).chain(own).min()
 }
 
-/// An element that is there.
+/// A visible element of a collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Element {
     /// The encoded member, field or list position.
@@ -176,9 +175,8 @@ pub type Elements = (Vec<Element>, Option<Bytes>);
 /// A collection row that is being copied to another key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedElement {
-    /// What it is.
     pub(crate) tag: Tag,
-    /// Its element.
+    /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's visible values, including siblings.
     pub(crate) image: Image,
@@ -189,7 +187,6 @@ pub(crate) type Parts = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadFacts {
-    /// The row.
     pub head: Arc<Cell>,
     /// The summaries as changed by a draft. If `None`, the head row's stored summary applies.
     pub(crate) changed: Option<Parts>,
@@ -215,13 +212,12 @@ pub trait KeyReader: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
-    /// Returns a random number.
     fn chance(&mut self) -> u64;
 
     /// Returns the size limits of Redis' compact encodings.
     fn compact_limits(&mut self) -> CompactLimits;
 
-    /// The key's head row.
+    /// Returns the encoded row key of the head row of `key`.
     fn head_row(&self, key: &[u8]) -> Bytes;
 
     /// Reads a row, excluding versions hidden by a range tombstone.
@@ -234,17 +230,17 @@ pub trait KeyReader: ReadText {
     /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// See [`RowSource::outermost`](super::RowSource::outermost).
+    /// Returns the first or last row with the prefix `kin`, if it is cached.
     fn outermost_row(
         &mut self,
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault>;
 
-    /// See [`RowSource::rank`](super::RowSource::rank).
+    /// Counts the rows of the same collection or index that sort before `row`, which need not exist.
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
 
-    /// See [`RowSource::at_rank`](super::RowSource::at_rank).
+    /// Returns the row at the zero-based `rank` among the rows with the prefix `kin`.
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// Returns a key's head row and the summaries of its collections.
@@ -260,7 +256,7 @@ pub trait KeyReader: ReadText {
             .cloned())
     }
 
-    /// What `key` holds.
+    /// Returns the data types that `key` holds, with their sizes and expiry.
     fn holds(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
         let (known, now) = (self.known(key)?, self.now());
         let text = Visible::of(known.head.versions(), now).is_some();
@@ -368,7 +364,7 @@ pub trait KeyReader: ReadText {
         self.beside(key, held, held.kind.tag(), name)
     }
 
-    /// Like [`KeyReader::element`], for a row of the collection with another tag.
+    /// Looks up one of a collection's rows, such as a metadata row, by row type (`tag`) and name.
     fn beside(
         &mut self,
         key: &[u8],
@@ -395,7 +391,7 @@ pub trait KeyReader: ReadText {
         self.page_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// Like [`KeyReader::page_back`], for the collection's rows with the given tag.
+    /// Reads about `limit` of a collection's rows of type `tag`, in ascending order.
     fn page_of(
         &mut self,
         key: &[u8],
@@ -424,7 +420,7 @@ pub trait KeyReader: ReadText {
         self.page_back_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// Like [`KeyReader::page_back`], for the collection's rows with the given tag.
+    /// Reads about `limit` of a collection's rows of type `tag`, in descending order.
     fn page_back_of(
         &mut self,
         key: &[u8],
@@ -604,7 +600,7 @@ impl View<'_> {
         Ok(elements(rows, held, View::now(self)))
     }
 
-    /// Like `scroll`, in descending order.
+    /// Iterates in descending order over a snapshot of the collection's rows with `tag` in `span`.
     pub(crate) fn scroll_back(
         &mut self,
         key: &[u8],

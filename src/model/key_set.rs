@@ -7,10 +7,10 @@ use super::row::RowKey;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::ring::slot::Token;
 
-/// The maximum number of ranges in a set that is sent or merged. A larger set collapses into one covering range.
+/// The maximum number of hash ranges in a key set that is sent or merged. A larger set collapses into one covering range.
 const MOST: usize = 8_192;
 
-/// A set of keys, stored as token ranges. It may have false positives, but no false negatives.
+/// A set of keys, stored as ranges of key hashes (tokens). It may have false positives, but no false negatives.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySet {
     /// First and last token of each range. They ascend and do not overlap.
@@ -120,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sets_overlap_if_they_share_a_token(lists: [Vec<u8>; 3]) {
+        fn key_sets_overlap_if_they_share_a_key_hash(lists: [Vec<u8>; 3]) {
             let [a, b, c] = lists.each_ref().map(|list| set(list.iter().take(12).map(|it| (*it).into())));
             let mut both = a.clone();
             both.join(&b);

@@ -1,9 +1,9 @@
 //! The insertion order of rows, derived from their dots. Replicas with the same rows agree on it.
 //!
-//! A write that keeps the time to live inherits the row's first dot as its generation. An overwrite needs a new generation, or a
-//! concurrent expiry would apply to it: see rule 10 (expiry). Generations are compared only for equality, so an overwrite can use
-//! a synthetic one that also encodes the insertion position: see [`generation_in_place`]. Older nodes treat it like any other
-//! generation.
+//! A value's *generation* is the dot of the write that last reset its TTL, which is initially the insertion. An overwrite needs a
+//! new generation, or a concurrent expiry would apply to it: see rule 10 (expiry). Generations are compared only for equality, so
+//! an overwrite can use a synthetic one that also encodes the insertion position: see [`generation_in_place`]. Older nodes treat
+//! it like any other generation.
 
 use crate::base::id::ActorId;
 use crate::base::rng::Rng;
@@ -12,10 +12,10 @@ use crate::causality::{Cell, Dot, Payload, Stamp, Version};
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
 pub(crate) const MOST: u64 = 512;
 
-/// The counter bit that marks a synthetic generation. Real dot counters never reach it.
+/// The counter bit that marks a synthetic dot, which encodes an element's insertion order. Real counters never reach it.
 const MADE_UP: u64 = 1 << 63;
 
-/// Returns a generation that is unique to the write `next` and preserves the insertion position of `cell`. Returns `None` if
+/// Returns a synthetic dot that is unique to the write `next` and preserves the insertion position of `cell`. Returns `None` if
 /// another actor inserted the row, because counters of different actors are not comparable.
 pub(crate) fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
     let (first, _) = cell.versions().iter().find_map(first_write)?;

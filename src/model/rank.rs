@@ -12,12 +12,12 @@ use super::view::{Fault, RowSource};
 use super::visible::Visible;
 use crate::causality::Cell;
 
-/// Returns whether a row counts in ranks. An expired element counts until it is deleted.
+/// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
 pub(crate) fn has_place(cell: &Cell) -> bool {
     Visible::of(cell.versions(), 0).is_some()
 }
 
-/// Calls `each` with the rows in `[from, to)` that count in ranks, in order, until it returns `Break`.
+/// Calls `each` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
 pub(crate) fn walk(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
@@ -27,7 +27,7 @@ pub(crate) fn walk(
     walk_by(row_source, from, to, PAGE, each)
 }
 
-/// Like [`walk`], with a given page size.
+/// Scans the rows in `[from, to)` that hold an element, reading pages of the given size.
 fn walk_by(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
@@ -51,7 +51,7 @@ fn walk_by(
     Ok(())
 }
 
-/// Implements [`RowSource::rank`] by scanning.
+/// Returns the rank of `row` by scanning the rows before it.
 pub(crate) fn walked(
     row_source: &mut (impl RowSource + ?Sized),
     row: &Bytes,
@@ -67,7 +67,7 @@ pub(crate) fn walked(
     Ok(rank)
 }
 
-/// Implements [`RowSource::at_rank`] by scanning.
+/// Finds the row at a given rank by scanning.
 pub(crate) fn found(
     row_source: &mut (impl RowSource + ?Sized),
     kin: &Bytes,
@@ -151,7 +151,7 @@ impl FromIterator<Bytes> for RankedRows {
     }
 }
 
-/// A draft's insertions and removals among the rows of one key and tag. A rewritten row is both removed and added.
+/// A draft's insertions and removals in one collection or index. A rewritten row is both removed and added.
 #[derive(Debug, Default)]
 pub struct Moves {
     pub added: RankedRows,
@@ -159,12 +159,12 @@ pub struct Moves {
 }
 
 impl Moves {
-    /// Like [`RowSource::rank`], adjusted for the added and removed rows.
+    /// Returns the rank of `row`, adjusted for the rows that the draft added and removed.
     pub(crate) fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(self.kept_before(stored, row)? + self.added.rank(row))
     }
 
-    /// Like [`RowSource::at_rank`], adjusted for the added and removed rows.
+    /// Returns the row at `rank`, adjusted for the rows that the draft added and removed.
     pub(crate) fn at_rank(
         &self,
         stored: &mut dyn RowSource,

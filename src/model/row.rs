@@ -61,13 +61,13 @@ impl RowKey {
         })
     }
 
-    /// Returns the prefix shared by all rows with this row's key and tag, which is also their lower bound. Returns `None` for an
-    /// invalid row key.
+    /// Returns the prefix (key and row type) shared by all rows of this row's collection or index, which is also their lower
+    /// bound. Returns `None` for an invalid row key.
     pub(crate) fn kin(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_at(row)?)
     }
 
-    /// Returns the half-open range of the rows with this row's key and tag. `None` for an invalid row key.
+    /// Returns the half-open range of all rows in this row's collection or index. `None` for an invalid row key.
     pub(crate) fn kin_of(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_at(row)?);
         let mut end = first.to_vec();

@@ -20,7 +20,7 @@ pub(crate) fn place_of(score: f64) -> u64 {
     }
 }
 
-/// The inverse of [`place_of`].
+/// Converts a sort key back to its score; the inverse of [`place_of`].
 pub(crate) fn score_at(place: u64) -> f64 {
     f64::from_bits(if place >> 63 == 1 {
         place & !(1 << 63)

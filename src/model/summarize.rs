@@ -23,7 +23,6 @@ use crate::causality::{Cell, Clock, Dot, Payload, Value, Version};
 #[derive(Debug, Clone)]
 pub struct TouchedRow {
     pub(crate) tag: Tag,
-    /// The encoded row key.
     pub row: Bytes,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -81,7 +80,7 @@ pub fn summarize(
             (count + side).max(shares).max(ending) <= rows,
             "a key summary counts more than its {rows} rows"
         );
-        // See rule 9 (digests).
+        // The digest is the XOR of the row hashes, so it must be 0 without rows. See rule 9 (digests).
         check!(rows > 0 || digest == 0, "a key without rows has a digest");
     }
     summary.parts.retain(|part| part.rows > 0);
@@ -131,7 +130,7 @@ pub fn fresh_clears<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item
         .map(|(_, clock)| clock)
 }
 
-/// Returns the union of the [`fresh_clears`], if there are any.
+/// Returns the union of the range tombstones that a change of the head row adds, if there are any.
 pub fn cleared_by(before: &Cell, after: &Cell) -> Option<Clock> {
     fresh_clears(before, after).fold(None, |mut all: Option<Clock>, clear| {
         all.get_or_insert_default().join(clear);
@@ -207,7 +206,7 @@ pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
 /// Returns the row key of the element that an index row refers to.
 pub(crate) fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
     let (tag, place) = RowKey::split(index)?;
-    // Deadline and score prefixes have the same length.
+    // Skip the index row's sort prefix, which has the same length for a deadline as for a score.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
         Tag::ZSET_INDEX => RowKey::element(head, Kind::Zset.tag(), &name_of(named()?)),
@@ -282,7 +281,7 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         .versions()
         .iter()
         .for_each(|version| part.note(version.dot, version.stamp.ms()));
-    // Also record the actors of replaced counter sums, so that `has_foreign_shares` detects them.
+    // Also record the actors whose counter sums were overwritten, because deleting the collection must preserve those records.
     let seen = after
         .versions()
         .iter()

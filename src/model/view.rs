@@ -26,7 +26,6 @@ use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
 /// Why rows could not be read or changed, through no fault of the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// The store failed.
     #[error("storage: {0}")]
     Store(String),
     /// The node is not accepting writes. Nothing was changed.
@@ -41,7 +40,7 @@ pub enum Fault {
     /// An element's name is too long for a row key.
     #[error("an element's name is too long")]
     LongName,
-    /// A rank query needs more rows counted than one call allows. The caller must retry.
+    /// A rank query paused while counting the rows of a large collection. The caller must retry to continue the count.
     #[error("a large collection is still being counted")]
     Uncounted,
     /// The command will be restarted. Clients never see this error.
@@ -110,7 +109,7 @@ pub trait RowSource {
         Ok(None)
     }
 
-    /// Counts the rows with the same key and tag that sort before `row`, which need not exist.
+    /// Counts the rows of the same collection or index that sort before `row`, which need not exist.
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         rank::walked(self, row)
     }
@@ -132,7 +131,7 @@ pub trait RowSource {
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
-    /// Like `scroll`, in descending order.
+    /// Iterates in descending order over a snapshot of one key's rows in `[from, to)`.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         let mut rows = Vec::new();
         let mut next = Some(to.clone());
@@ -171,8 +170,7 @@ pub trait RowSource {
     /// Returns the region's clock for a head row that has been read. Deleting a collection uses it as the range tombstone.
     fn clock(&self, head: &[u8]) -> Clock;
 
-    /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns the context for issuing dots
-    /// there.
+    /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns its actor and dot counter.
     fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
         Err(Fault::Store(
             "these rows are limited to a single region".into(),
@@ -199,7 +197,7 @@ pub trait RowSource {
         StreamSettings::default()
     }
 
-    /// Returns whether all members can store JSON documents and Bloom filters.
+    /// Returns whether all cluster members can store JSON documents and Bloom filters.
     fn allows_module_types(&self) -> bool {
         true
     }

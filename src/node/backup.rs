@@ -4,9 +4,8 @@
 //! anti-entropy would merge a peer's data, even for regions that this node does not own. The owners then pull their regions, and
 //! this node hands off the rest. A backup therefore fits a cluster of any size, and overlapping files of several nodes merge.
 //!
-//! A restore with history cannot bring back keys that this cluster has deleted, because its clocks
-//! cover them. It is meant for another cluster. In the original one, the keys can be restored as
-//! new writes.
+//! A restore that preserves dots cannot bring back keys that this cluster has deleted, because its clocks mark those versions as
+//! superseded. Such a restore is meant for another cluster. In the original one, restore the keys as new writes.
 
 mod backup_error;
 mod frame;
@@ -97,7 +96,6 @@ impl BackupStatus {
     }
 }
 
-/// The stage of a backup or restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum BackupStage {
     /// No backup or restore has been requested.
@@ -135,7 +133,7 @@ pub struct Backups {
     members: Arc<Members>,
     handoff: Arc<Handoff>,
     backup: Mutex<BackupStatus>,
-    /// Read from the store when it is first needed.
+    /// The results of the most recent backups, loaded from the store on first use.
     last_backup: OnceLock<Mutex<LastBackup>>,
     listing: Mutex<Listing>,
 }

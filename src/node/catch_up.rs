@@ -35,7 +35,7 @@ use crate::replication::step::takeover;
 
 /// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The time after which background catch-up is interrupted to retry claiming the partitions that this node coordinates.
+/// How long background catch-up runs before this node retries the terms that it has failed to obtain.
 const RETRY: Duration = Duration::from_secs(5);
 /// The number of partitions pulled per batch.
 const AT_ONCE: usize = 32;
@@ -192,8 +192,7 @@ impl CatchUp {
         self.become_ready();
     }
 
-    /// Waits until a partition outside `tried` needs this node to become authoritative, or until it
-    /// is time to retry those.
+    /// Waits until this node must claim a term: at once for a partition not in `tried`, and after [`RETRY`] for the others.
     async fn until_claim_is_due(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
@@ -258,7 +257,7 @@ impl CatchUp {
         }
     }
 
-    /// Whether a partition must be pulled again from peers that it was already pulled from.
+    /// Whether earlier pulls of a partition are insufficient: its term was just granted (`holds`), or it is not caught up.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
         holds.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
     }
@@ -334,9 +333,8 @@ impl CatchUp {
         self.members.refresh(false);
     }
 
-    /// Whether this node knows which partitions it owns. Its stored layout may be as stale as its
-    /// rows, and a node that owned nothing in it has no co-owner to ask. Any voting member knows
-    /// every layout that took effect; failing that, all members together do.
+    /// Whether this node has learned the current layout from a voting member, or else from all members. After data loss its
+    /// stored layout may be stale, and may assign it no partitions, in which case no sync would reveal the newer layout.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
         let mut missing = self.core.others();
         missing.retain(|peer| !recollection.informants.contains(peer));
@@ -367,7 +365,7 @@ impl CatchUp {
                 .iter()
                 .filter(|id| responders(id) == Some(&true))
                 .count();
-            // If all owners have replaced damaged stores, they must not conclude from each other that the partition is empty.
+            // After replacing a damaged store, require a voting source. Otherwise emptied owners could confirm each other.
             let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
             has_source
                 && (votes >= need
@@ -392,8 +390,8 @@ impl CatchUp {
         self.any_owner_set(&view, lacks)
     }
 
-    /// Whether `test` holds for any current or future owner set that includes this node. Its last argument is the number of other
-    /// owners that intersect every write quorum.
+    /// Whether `test` holds for any current or future owner set that includes this node. `test` receives the region, its owners,
+    /// and the number of other owners needed to intersect every write quorum.
     fn any_owner_set(
         &self,
         view: &ClusterView,
@@ -455,8 +453,8 @@ impl CatchUp {
             .any(|partition| view.coordinator(partition) == Some(self.core.me))
     }
 
-    /// Whether this node has caught up as far as possible. While a member is down, the node may never become ready, because its
-    /// actor id stays unconfirmed until it has to coordinate and takes a new one. It still counts in quorums.
+    /// Whether this node has caught up as far as possible, and counts in quorums. This can be true without the node being ready:
+    /// while a member is down, peers may be unable to confirm that this node's actor id is safe to reuse.
     pub(crate) fn is_done(&self) -> bool {
         let view = self.core.view();
         self.core.is_ready()
@@ -494,7 +492,6 @@ impl CatchUp {
             .partitions(|view, at| view.owns(at) && view.coordinator(at) == Some(view.me))
     }
 
-    /// Partitions that this node owns.
     pub(super) fn owned(&self) -> Vec<Partition> {
         self.core.partitions(|view, at| view.owns(at))
     }

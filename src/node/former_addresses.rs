@@ -1,7 +1,7 @@
 //! The former addresses of all members, including this node. An unreachable member may have moved to one of them.
 //!
-//! Two nodes that swap addresses each dial only themselves, so they meet only at an address that one has left. The list
-//! is stored, because both may restart again before they meet.
+//! After two nodes swap addresses, each one reaches itself when it dials the other, and finds the other only at its own former
+//! address. The addresses are stored, because both nodes may restart again before they reconnect.
 
 use std::collections::VecDeque;
 

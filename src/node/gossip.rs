@@ -3,7 +3,7 @@
 //! Every node pings every other node. The membership is small and managed by operators, and liveness means that *this* node
 //! reaches a peer, so random probing and rumour spreading would gain nothing.
 //!
-//! Libraries such as foca and chitchat do that for clusters of thousands. The full mesh costs four small messages a
+//! Gossip libraries such as foca and chitchat target clusters of thousands. A full mesh of pings costs four small messages a
 //! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
 
 use std::collections::BTreeSet;
@@ -166,7 +166,7 @@ impl Gossip {
             .coordinator
             .uptimes()
             .note(peer, uptime_ms, self.core.env.uptime_ms());
-        // Use the list only if the memberships match: a peer cannot report on members that it does not know.
+        // Trust the peer's list of unavailable members only if both nodes have the same membership.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
@@ -185,7 +185,7 @@ impl Gossip {
         let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
         let mut detector = self.liveness.detector();
         let known = detector.ahead_ms(peer);
-        // Choose the possible offset that is closest to the previous estimate.
+        // Among the clock offsets consistent with this round trip, choose the one closest to the previous estimate.
         let ahead_ms = known
             .unwrap_or(0)
             .max(possible[0].min(possible[1]))

@@ -67,7 +67,7 @@ impl<K: Ord + Copy> BackOff<K> {
 struct Given {
     digest: (u128, u64),
     to: BTreeMap<NodeId, u64>,
-    /// Attempts that ran out of time. Each doubles the timeout: a pull that always takes longer would never count.
+    /// The number of pulls of the region that timed out. Each doubles the timeout, so that a slow pull eventually succeeds.
     timeouts: u32,
 }
 
@@ -190,8 +190,8 @@ impl Handoff {
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.core.view();
         let holders = view.holders(delta.region);
-        // The hint's owner may have left, or no longer hold the region. It may also be this node: a future owner is still a
-        // stand-in by the old layout.
+        // The hint's target may have left, or stopped holding the region. It may also be this node, which can be both a stand-in
+        // in the old layout and an owner in the new one.
         let is_peer = owner != self.core.me && view.nodes.contains_key(&owner);
         let to: Vec<NodeId> = if is_peer && holders.contains(&owner) {
             vec![owner]
@@ -287,8 +287,8 @@ impl Handoff {
             || (view.is_proxy(region) && view.coordinator(region.partition) == Some(self.core.me))
     }
 
-    /// Asks every live owner to pull a region; at least W of them must count in quorums. Returns whether all have the state from
-    /// the start of the call. Owners that already pulled this state are skipped.
+    /// Asks every live owner to pull a region, skipping those that already have its current contents. Returns whether they all
+    /// have the contents as of the start of the call, and at least W of them count in quorums.
     async fn give_back(self: &Arc<Self>, region: Region, given: &mut Given) -> bool {
         let committer = self.core.replica().committer();
         let digest = self.core.replica().reclaimer().digest(region);
@@ -369,7 +369,7 @@ impl Handoff {
         let view = self.core.coordinator.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
-        // Use the longest timeout, since the caller does not count its attempts.
+        // Start with the longest pull timeout, since no retry count is kept here to increase it gradually.
         let mut given = Given {
             timeouts: timeouts::node::PULL_DOUBLINGS,
             ..Given::default()

@@ -36,10 +36,10 @@ const NOTIFIED_AT_ONCE: usize = 8;
 /// Why an operator's change of the layout is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// This node may not know of a change that the others have begun.
+    /// This node has not caught up, so it may not know of a layout change that other nodes have started.
     #[error("this node has not caught up with the others yet")]
     NotCaughtUp,
-    /// This node has just started, and all peers still look dead.
+    /// This node has just started, and does not know yet which peers are live.
     #[error("this node has not yet checked which nodes are up")]
     LivenessUnknown,
     /// The staged changes would leave no member with a positive weight.
@@ -116,7 +116,7 @@ impl Transfer {
     }
 }
 
-/// This node's part in changes of layout, and the transfers that they need.
+/// Carries out layout changes on this node, including their partition transfers.
 pub struct LayoutChanges {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
@@ -211,8 +211,8 @@ impl LayoutChanges {
         });
     }
 
-    /// Whether a client command may be waiting for large work. Only members receive progress reports, so this node must not leave
-    /// yet.
+    /// Whether a client command may be waiting for a long operation on a peer. If so, this node must not leave yet: only members
+    /// receive the progress reports that extend the command's timeout.
     fn may_await_large_work(&self) -> bool {
         let coordinator = &self.core.coordinator;
         coordinator.load().shares() > 0 && coordinator.progress().later(None).is_some()
@@ -368,7 +368,7 @@ impl LayoutChanges {
             coordinator.writer().note_inherited(|region| {
                 whole.contains(&region.partition) && !coordinator.view().load().owns_region(region)
             });
-            // Report success only after progress. With no owner left nothing above awaits, and the caller would spin.
+            // Report success only if partitions were pulled. Otherwise the caller would busy-loop when no owner is left.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
         }
         all
@@ -391,7 +391,7 @@ impl LayoutChanges {
     fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
         let news = {
             let mut membership = self.members.lock();
-            // Another proposed layout may have won meanwhile.
+            // A concurrent layout proposal may have replaced `next` during the pull.
             let is_same = *membership.latest() == *next;
             let news =
                 is_same && !partitions.is_empty() && membership.hold(self.core.me, partitions);
@@ -417,7 +417,7 @@ impl LayoutChanges {
         edit: &LayoutRequest,
         commit: bool,
     ) -> Result<(), LayoutError> {
-        // A removed member is taken out of the layout automatically, even if this commit fails.
+        // Removals always take effect: a removed member leaves the layout automatically, even if the proposal here fails.
         let is_sure = matches!(edit, LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_));
         // A removal does not require readiness: the remaining nodes may be unable to catch up until the member is removed.
         if is_sure {
@@ -433,11 +433,11 @@ impl LayoutChanges {
                 let planned = next.planned(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
-            // A removal is also checked on its own, since other staged changes may be waiting for the removed member.
+            // Some owner must remain. A removal need only ensure that by itself, since other staged changes may wait for it.
             if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
                 return Err(LayoutError::NoOwnersLeft);
             }
-            // Propose in the same update. Otherwise the automatic removal of a replaced member could start first.
+            // Stage and propose atomically, or the automatic removal of a replaced member could start in between.
             Ok(if commits && !subjects.is_empty() {
                 propose(next, &subjects)
             } else {
@@ -447,7 +447,7 @@ impl LayoutChanges {
         if is_sure { Ok(()) } else { proposed }
     }
 
-    /// Previews `edit`: returns the resulting membership, and the parts of the layout that it affects.
+    /// Previews a layout edit: returns the resulting membership, and the members or replication factors that it changes.
     pub(crate) fn suppose(
         &self,
         edit: &LayoutRequest,
@@ -458,7 +458,7 @@ impl LayoutChanges {
         Ok((next, subjects))
     }
 
-    /// Starts the staged changes that `subjects` names, or all of them if it is empty.
+    /// Starts the staged layout changes selected by `subjects`, or all staged changes if `subjects` is empty.
     pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), LayoutError> {
         self.check_informed()?;
         self.decide(|next| propose(next, subjects))
@@ -472,8 +472,7 @@ impl LayoutChanges {
         })
     }
 
-    /// Refuses on a node that has just started, which may not know of a change that the others have
-    /// begun.
+    /// Fails unless this node is ready, since it might not know of a layout change that other nodes have started.
     fn check_informed(&self) -> Result<(), LayoutError> {
         if self.core.is_ready() {
             Ok(())
@@ -482,7 +481,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Refuses on a node that has just started, to which all peers still look dead.
+    /// Fails if this node has just started, and does not know yet which peers are live.
     fn check_liveness_known(&self) -> Result<(), LayoutError> {
         let knows_liveness =
             self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;
@@ -511,7 +510,7 @@ impl LayoutChanges {
         Ok(decided)
     }
 
-    /// Stages a request in `next`, and returns the parts of the layout that it affects.
+    /// Stages a layout edit in the membership `next`, and returns the members or replication factors that it changes.
     fn note_edit(
         &self,
         next: &mut Membership,
@@ -609,8 +608,8 @@ impl LayoutChanges {
         self.pulling.lock().map(|(_, since)| since.elapsed())
     }
 
-    /// Estimates the remaining transfer time of a new owner that has `held` of `due` partitions. Returns `None` before the first
-    /// partition and after the last.
+    /// Estimates the remaining transfer time of a new owner that has received `held` of its `due` partitions. Returns `None` if
+    /// it has received none or all.
     pub fn time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
         let took = self.pulling_for().filter(|_| 0 < held && held < due)?;
         Some(took.mul_f64((due - held) as f64 / held as f64))
@@ -629,7 +628,7 @@ impl LayoutChanges {
     }
 }
 
-/// Begins the staged changes that `subjects` name, or all if there are none.
+/// Proposes a layout with the staged changes selected by `subjects`, or with all of them if `subjects` is empty.
 fn propose(next: &mut Membership, subjects: &[Subject]) -> Result<(), LayoutError> {
     let mut wanted = next.staged();
     wanted.retain(|at| subjects.is_empty() || subjects.contains(at));

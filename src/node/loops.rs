@@ -196,7 +196,7 @@ impl Chores {
         }
     }
 
-    /// Reports to the peers in which regions this node has large work in progress.
+    /// Reports the regions in which large commands or transfers are progressing, so that peers extend their timeouts.
     pub(super) async fn progress_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
@@ -225,7 +225,7 @@ impl Chores {
         }
     }
 
-    /// Loads the regions that started from a checkpoint into memory, and then ends.
+    /// Warms the row cache for the regions that startup loaded from a checkpoint without reading their rows.
     pub(super) async fn warm_up_loop(self: Arc<Self>) {
         while !self.core.is_stopping()
             && self.core.replica().row_cache().is_cold()

@@ -56,7 +56,7 @@ pub struct Members {
     dismissed: OnceLock<Departure>,
     /// Notified when this node stops being a member.
     dismissal: Notify,
-    /// Earlier ownership epochs that running commands may still use.
+    /// Earlier assignments of partitions to owners. Each stays alive while a command that started under it is running.
     past: Mutex<Vec<Weak<OwnershipEpoch>>>,
 }
 
@@ -90,7 +90,7 @@ impl Members {
 
     /// Merges a peer's membership into this node's.
     pub fn learn(&self, theirs: &Membership) {
-        // A stopped `Node` would mistake its replacement for another process that uses its id.
+        // After the store is reopened, the stopped `Node` would mistake its successor for another process with the same id.
         if self.core.is_stopping() {
             return;
         }
@@ -200,7 +200,7 @@ impl Members {
         let mut former = self.former_addresses.lock();
         if view.nodes.values().all(|it| it.live) {
             if let Some(change) = former.clear() {
-                // If this fails, the next start merely tries some stale addresses.
+                // If deleting the stored addresses fails, the next start merely dials some stale ones.
                 let _ = self.core.replica().committer().submit([change], &[]);
             }
             return BTreeSet::new();
@@ -297,7 +297,7 @@ impl Members {
             let id = other.id;
             let incarnation = other.incarnation;
             if id == newcomer.id {
-                // A peer has reported the new node in the meantime.
+                // Gossip from a peer has added the joining node to the membership in the meantime.
                 return Ok(Reception::Known(incarnation));
             }
             let taken = Objection::NameTaken {
@@ -327,8 +327,8 @@ impl Members {
 
     /// Returns the reason to dismiss a node that claims a member's id: the member was removed, or responds at another address.
     ///
-    /// A member that has just moved is still considered live at its old address, so only a fresh response from there dismisses
-    /// the claimant. With only older or indirect evidence, the claimant is refused and dials again.
+    /// A member that has just moved still appears live at its old address. So the connecting node is dismissed as a duplicate
+    /// only if the old address responds to a new call. On weaker evidence it is merely refused, and dials again.
     async fn displaced(
         &self,
         member: &Member,
@@ -578,15 +578,15 @@ impl Members {
         self.membership.lock().clone()
     }
 
-    /// Whether all commands of earlier ownership epochs have ended.
+    /// Whether all commands that started before the latest change of partition ownership have ended.
     pub(super) fn past_epochs_have_ended(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
-        // The holder of a lease may have been removed, and not know of the change.
+        // Also wait for granted read leases to expire: their holder may be a removed node that is unaware of the new layout.
         past.is_empty() && !self.core.coordinator.given_leases().any_lasts()
     }
 
-    /// Locks the membership. After a change the caller must `keep` it, unlock, and `refresh`.
+    /// Locks the membership. After changing it, the caller must store it (`keep`), unlock, and update the view (`refresh`).
     pub(super) fn lock(&self) -> MutexGuard<'_, Membership> {
         self.membership.lock()
     }
@@ -612,7 +612,7 @@ fn removed(id: NodeId) -> String {
     format!("node {id} was removed from its cluster: to join again it needs an empty directory")
 }
 
-/// The ownership epoch for this membership; the previous one if ownership is unchanged.
+/// Returns the partition ownership for this membership, reusing the epoch of `old` if ownership is unchanged.
 fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
     let epoch = OwnershipEpoch::new(membership.in_force(), Some(&old.epoch));
     if epoch == *old.epoch {

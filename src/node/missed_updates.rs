@@ -6,7 +6,7 @@
 //! fails, the delta is applied but does not count towards the quorum, nor do later ones of that row
 //! until a fetch succeeds.
 //!
-//! An increment also reveals a missed update if its coordinator counted a version that this replica does not know.
+//! A counter increment also reveals a missed update, if its result includes a version that this replica has not seen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl MissedUpdates {
         }
     }
 
-    /// Records the `new` rows with missed updates, and returns all rows of `delta` that remain to be fetched.
+    /// Records that the rows in `new` have missed an update. Returns the rows of `delta` that must still be fetched from a peer.
     pub(super) fn note(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
         let mut open = self.open.lock();
         if new.is_empty() && open.is_empty() {

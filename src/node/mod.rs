@@ -108,12 +108,10 @@ pub struct Node {
     pub members: Arc<Members>,
     pub gossip: Arc<Gossip>,
     pub layout: Arc<LayoutChanges>,
-    /// The anti-entropy schedule.
     pub sync_schedule: Arc<SyncSchedule>,
     pub catch_up: Arc<CatchUp>,
     pub handoff: Arc<Handoff>,
     pub backups: Arc<Backups>,
-    /// Small periodic jobs.
     pub chores: Arc<Chores>,
     pub evictor: Arc<Evictor>,
     missed_updates: MissedUpdates,

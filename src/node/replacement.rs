@@ -1,4 +1,4 @@
-//! When a node may give up a damaged store and refill an empty one by rule 6 (amnesia).
+//! Decides when a node may discard a damaged store and refill an empty one from its peers: see rule 6 (amnesia).
 //!
 //! Most of a damaged store is still readable, and may be the only copy of some data. A node therefore keeps it until peers have
 //! all its data. Damaged owners replace their stores one at a time, in id order, so that their partitions keep a quorum. They
@@ -52,9 +52,8 @@ pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<
 impl Node {
     /// Checks that the store may be replaced now.
     ///
-    /// `is_in_the_way` means that the damage keeps failing reads, and with them the syncs that would copy the data. Either of two
-    /// conditions then suffices: intact owners have all data, or this node is next in order and every write reached a second
-    /// node.
+    /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. Replacement is then allowed
+    /// if intact owners have all data, or if this is the damaged owner with the lowest id and every write reached a second node.
     pub(crate) async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
         check_other_owners(&self.membership(), self.me)?;
         // Exchange health states first, so that of two damaged nodes at least one knows of the other.

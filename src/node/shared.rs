@@ -181,7 +181,6 @@ impl NodeCore {
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }
 
-    /// All other members.
     pub(super) fn others(&self) -> Vec<NodeId> {
         self.view()
             .nodes

@@ -13,7 +13,7 @@ use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
 use crate::replication::repair::throttle::Work;
 
-/// How many times per period the loop checks for comparisons that are due.
+/// How many times per anti-entropy period the scheduler checks for comparisons that are due.
 const STEPS: u32 = 8;
 /// The number of partitions compared per batch.
 const AT_ONCE: usize = 32;
@@ -24,7 +24,7 @@ type Pair = (Partition, NodeId);
 #[derive(Default)]
 struct State {
     verified: BTreeMap<Pair, Instant>,
-    /// The pairs for which an immediate comparison was requested.
+    /// The (partition, peer) pairs for which immediate anti-entropy was requested.
     wanted: BTreeSet<Pair>,
     running: Option<(NodeId, usize)>,
 }
@@ -36,7 +36,7 @@ pub struct Unverified {
     pub peer: NodeId,
     /// The time since the last comparison, or since this node started if there was none.
     pub age: Duration,
-    /// Whether the pair has been compared since this node started.
+    /// Whether the partition has been compared with this peer since this node started.
     pub once: bool,
 }
 
@@ -47,17 +47,17 @@ pub struct SyncStatus {
     pub period: Duration,
     /// The number of (partition, other owner) pairs.
     pub pairs: usize,
-    /// The number of pairs not compared within two periods.
+    /// The number of (partition, peer) pairs not compared within two anti-entropy periods.
     pub overdue: usize,
-    /// The number of overdue pairs whose other owner is live.
+    /// The number of (partition, live peer) pairs not compared within two anti-entropy periods.
     pub(crate) overdue_live: usize,
-    /// The least recently compared pair; `None` if this node shares no partition.
+    /// The least recently compared (partition, peer) pair; `None` if this node shares no partition.
     pub oldest: Option<Unverified>,
-    /// The pair compared longest ago among those whose other owner is live.
+    /// The least recently compared (partition, peer) pair whose peer is live.
     pub oldest_live: Option<Unverified>,
-    /// The peer being compared with now, and how many partitions.
+    /// The peer of the running anti-entropy comparison, and the number of partitions being compared.
     pub(crate) running: Option<(NodeId, usize)>,
-    /// How many pairs an operator asked for that have not been compared yet.
+    /// The number of (partition, peer) comparisons that an operator has requested and that are still pending.
     pub wanted: usize,
 }
 
@@ -148,7 +148,7 @@ impl SyncSchedule {
         }
     }
 
-    /// Every pair of a partition of this node and another owner of it.
+    /// Returns each (owned partition, other owner) pair, with the time since its last comparison.
     pub fn sync_pairs(&self) -> Vec<Unverified> {
         let view = self.core.view();
         let mine = self.core.partitions(|_, at| view.owns(at)).into_iter();
@@ -182,7 +182,7 @@ impl SyncSchedule {
             oldest: oldest(&mut pairs.iter()),
             oldest_live: oldest(&mut pairs.iter().filter(|pair| view.is_live(pair.peer))),
             running: state.running,
-            // Count only the requested pairs that still exist in the current layout.
+            // Count only the requested comparisons whose peer still shares the partition in the current layout.
             wanted: pairs
                 .iter()
                 .filter(|pair| state.wanted.contains(&(pair.partition, pair.peer)))

@@ -184,8 +184,7 @@ impl Liveness {
         {
             return true;
         }
-        // The member reached this node recently, but may have died since. A live one pings again
-        // before that evidence expires.
+        // The member may have died since its last ping. Wait until it pings again, or until that last ping is too old to count.
         loop {
             let pinged = self.watch.pinged.notified();
             let expiry = self.detector().ping_expiry(about);
@@ -276,7 +275,7 @@ impl Liveness {
         self.watch.wakeup.notify_one();
     }
 
-    /// Locks the failure detector, whose times are those of [`Liveness::now`].
+    /// Locks the failure detector. Times passed to it must come from [`Liveness::now`].
     pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
         self.watch.detector.lock()
     }

@@ -24,9 +24,9 @@ pub(crate) struct BatchWriter {
 /// The response to a batch: the first `count` changes are stored, except as listed in `exceptions`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// How many changes were read.
+    /// The number of changes that the receiver decoded from the batch.
     pub count: u32,
-    /// Sorted by the index of the change in the batch.
+    /// The changes whose result is not a plain acknowledgement, sorted by their index in the batch.
     pub(crate) exceptions: Vec<(u32, Exception)>,
 }
 
@@ -34,11 +34,11 @@ messages! {
     /// The result of a batched change, if it is not a plain acknowledgement.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub(crate) enum Exception: "exception" {
-        /// See [`Response::Deposed`].
+        /// The change is stored, but the receiver knows this later term.
         1 => Deposed(term: Term),
-        /// See [`Response::Conflict`].
+        /// The change is stored, but the row has live versions that the writer did not see.
         2 => Conflict,
-        /// See [`Response::NonVoting`].
+        /// The change is stored, but must not count towards a quorum.
         3 => NonVoting,
         /// The change was not applied.
         4 => Refused,
@@ -88,7 +88,7 @@ impl ChangeBatch {
 }
 
 impl Acknowledgement {
-    /// Returns the exception for the change at this index, or `None` for a plain acknowledgement.
+    /// Returns the result of the batched change at this index, or `None` if it was stored normally.
     pub(crate) fn exception(&self, number: u32) -> Option<Exception> {
         if number >= self.count {
             return Some(Exception::Refused);
@@ -108,7 +108,7 @@ impl Codec for Acknowledgement {
 
     fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
         let (count, exceptions): (u32, Vec<(u32, Exception)>) = Codec::read(reader)?;
-        // Binary search could miss an unsorted exception, and its change would count as stored.
+        // `exceptions` is binary-searched. If it were unsorted, a failed change could be missed and count as stored.
         if !exceptions.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("order of exceptions"));
         }
@@ -117,7 +117,7 @@ impl Codec for Acknowledgement {
 }
 
 impl Exception {
-    /// Converts the response to a change into an exception, or `None` for a plain acknowledgement.
+    /// Converts the response to a change into its entry in a batch acknowledgement; `None` if it was stored normally.
     pub(crate) fn of(response: &Response) -> Option<Exception> {
         match response {
             Response::Done => None,
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledgement_covers_only_counted_changes_without_exceptions() {
+    fn batch_acknowledgement_reports_the_result_of_each_change() {
         let term = Term::NONE.next(NodeId(7));
         let named = [
             Exception::Deposed(term),

@@ -17,11 +17,11 @@ pub struct ChangedKeys {
 /// A part of a node's log of changed keys.
 #[derive(Debug, Clone)]
 pub struct KeyLogPage {
-    /// The digest of the live nodes and coordinators that the node sees.
+    /// A digest of the responder's routing state: which nodes are live, and which are coordinators.
     pub(crate) routing: u64,
     /// The log entries after the requested position. `None` if any key may have changed.
     pub changes: Option<Vec<ChangedKeys>>,
-    /// The position to ask for next.
+    /// The log position from which the next request should read.
     pub next: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Encodings that follow from the declaration of a message: its number, then its fields in order.
 //!
-//! [`Codec`] writes integers at their full width. The messages about steps and servers use [`Wire`], which writes varints.
-//! A field that is declared `as` a [`FieldFormat`] departs from the encoding of its type.
+//! [`Codec`] writes fixed-width integers. `StepRequest` and `ServerRequest` use [`Wire`], which writes varints. Declaring a field
+//! as `name: Type as Format` overrides the encoding of its type with that [`FieldFormat`].
 
 use bytes::{BufMut, BytesMut};
 
@@ -19,7 +19,7 @@ pub(super) trait Codec: Sized {
 pub(super) trait Variants: Sized {
     fn has_number(number: u8) -> bool;
 
-    /// Reads the fields that follow `number`.
+    /// Decodes the fields of the variant whose tag byte is `number`.
     fn read_variant(number: u8, reader: &mut Reader) -> Decoded<Self>;
 }
 
@@ -30,8 +30,8 @@ pub(super) trait FieldFormat<T> {
     fn read(reader: &mut Reader) -> Decoded<T>;
 }
 
-/// Implements [`Codec`] from the fields of a struct or an enum, or from two expressions. `Name for Type` declares a
-/// [`FieldFormat`] instead.
+/// Implements [`Codec`] from a list of fields, or from an encoding and a decoding expression. The form `Name for Type` instead
+/// declares `Name` as an alternative encoding ([`FieldFormat`]) of `Type`.
 macro_rules! codec {
     (@call $method:ident $args:tt) => { $crate::peer::codec::Codec::$method $args };
     (@call $method:ident $args:tt $format:ty) => {
@@ -109,7 +109,7 @@ macro_rules! codec {
 }
 pub(super) use codec;
 
-/// Declares an enum together with its encoding. Each variant follows its number, and lists its fields in wire order.
+/// Declares a message enum and its encoding. Each variant is written as `tag => Variant`, with its fields in wire order.
 ///
 /// `enum Name: Wire` implements [`Wire`]. `enum Name: "label"` implements [`Codec`]; the label appears in the error for an
 /// unknown number. Variants that pack fields into their number or into flags are `irregular`: two functions encode them.
@@ -143,7 +143,7 @@ macro_rules! messages {
 }
 pub(super) use messages;
 
-/// A field that [`Wire`] encodes.
+/// Selects the varint-based [`Wire`] encoding for a field.
 pub(super) struct Compact;
 
 impl<T: Wire> FieldFormat<T> for Compact {
@@ -169,7 +169,7 @@ impl<T: Codec> FieldFormat<Option<T>> for Trailing {
     }
 }
 
-/// Reads a field whose presence is encoded elsewhere.
+/// Decodes an optional field that has no presence byte; the caller supplies `is_present`.
 pub(super) fn read_if<T: Codec>(is_present: bool, reader: &mut Reader) -> Decoded<Option<T>> {
     is_present.then(|| T::read(reader)).transpose()
 }

@@ -21,10 +21,10 @@ pub struct FeedPlan {
 }
 
 messages! {
-    /// The operations on an export feed, in the order of their use.
+    /// The operations that an exporting node requests from a coordinator, in the order of their use.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub enum FeedStep: "step of a feed" {
-        /// Catches up with the other owners, and creates the feed.
+        /// Catches up with the other owners, and starts the export on this coordinator.
         0 => Open(plan: FeedPlan),
         /// Pauses new writes.
         1 => Hold,
@@ -32,11 +32,11 @@ messages! {
         2 => Cut,
         /// Resumes writes. Fails if the pause has already timed out.
         3 => Release,
-        /// Measures the next chunk of the snapshot, and returns the summary after the last chunk.
+        /// Measures the next chunk of the snapshot, and returns the totals after the last chunk.
         4 => Measure,
         /// Returns the next chunk of the snapshot or, after the snapshot, of the changes.
         5 => Read,
-        /// Resets the feed's idle timeout.
+        /// Keeps the export alive by resetting its idle timeout.
         6 => Keep,
         7 => Close,
     }

@@ -7,7 +7,7 @@ use crate::base::wire::wire;
 pub struct FillReport {
     /// The size of the regions that the reporting node owns.
     pub data: u64,
-    /// The part of `data` that the requester coordinates.
+    /// The bytes of the reporting node's data that are in regions which the requester coordinates.
     pub(crate) yours: u64,
     /// The reporting node's `max-data` setting.
     pub(crate) max_data: Option<u64>,
@@ -15,7 +15,7 @@ pub struct FillReport {
     pub(crate) disk_bound: Option<u64>,
     /// How much clients may write before the disk is too full for writes; `None` if waiting for eviction would not help.
     pub(crate) disk_space: Option<u64>,
-    /// Whether the reporting node has no key that it could evict for a node above its limit.
+    /// Whether the reporting node cannot evict: it has no eviction policy, or found no key to evict when one was needed.
     pub(crate) is_exhausted: bool,
 }
 

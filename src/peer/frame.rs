@@ -19,7 +19,7 @@ pub struct Frame {
     pub body: Bytes,
 }
 
-/// Appends a frame whose body `write` appends.
+/// Appends a frame to `out`, calling `write` to encode its body.
 pub fn put_frame(out: &mut BytesMut, id: u64, write: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_bytes(0, 8);
@@ -89,7 +89,7 @@ mod tests {
                 put_frame(&mut wire, 7, |out| out.put_slice(&body));
                 let at = at % wire.len();
                 wire[at] ^= 1 << bit;
-                // A longer length waits for bytes that never come; anything else is an error.
+                // A flip that increases the length field leaves the frame incomplete; any other flip causes an error.
                 prop_assert!(!matches!(take_frame(&mut wire), Ok(Some(_))));
             }
         }

@@ -11,9 +11,8 @@
 //! The acceptor proves its `cluster-secret`. The dialler responds with the same secret, which may be its alternate. Over TLS the
 //! proofs also cover the session, so that the holder of another certificate cannot relay them between two nodes.
 //!
-//! By rule 15 (identity) the dialler uses a link only if the acceptor is the intended member. A node of version 0.2.0 neither
-//! sends nor checks that id. As an acceptor it is identified by its status report; as a dialler it is refused unless it names the
-//! acceptor.
+//! By rule 15 (identity) the dialler uses a link only if the acceptor has the expected node id. Version 0.2.0 neither sends nor
+//! checks that id, so a 0.2.0 acceptor is identified by its status report, and a 0.2.0 dialler must send the acceptor's name.
 //!
 //! If no secret is configured, which is allowed on loopback, the proofs use an empty secret.
 //!
@@ -119,9 +118,7 @@ impl LinkSecret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Prover {
-    /// The node that dialled.
     Dialler = 1,
-    /// The node that accepted.
     Acceptor = 2,
 }
 
@@ -282,7 +279,7 @@ impl Hello {
     }
 }
 
-/// Checks that the `sender` of a welcome with these members is the `expected` one: see rule 15 (identity).
+/// Checks that the node that accepted the handshake is the member that was dialled: see rule 15 (identity).
 pub(crate) fn check_sender(
     membership: &Membership,
     sender: Option<NodeId>,
@@ -312,8 +309,8 @@ pub(crate) fn sender_of_description(description: &Reply) -> Option<NodeId> {
 
 /// Returns an objection if the membership in a `Welcome` shows that the acceptor's version is too old.
 ///
-/// An old node does not name itself. It is the `expected` member, or else any of the others, and the records of members
-/// that are down may be outdated. So without an expected member, it is rejected only if all others are too old.
+/// An old acceptor does not send its id. If the dialler `expected` no particular member, the acceptor could be any of them, and
+/// some member records may be outdated. The link is then rejected only if all other members are too old.
 pub(crate) fn objection_to_welcome(
     membership: &Membership,
     me: NodeId,
@@ -436,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn welcome_is_rejected_only_if_every_possible_sender_runs_an_unsupported_version() {
+    fn handshake_fails_as_too_old_only_if_every_possible_acceptor_is_too_old() {
         let [me, old, new] = [7, 8, 9].map(NodeId);
         let member = |id, features| Member {
             id,
@@ -454,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_from_another_cluster_id_claims_a_node_only_if_both_names_match() {
+    fn hello_with_foreign_cluster_id_targets_a_node_only_if_cluster_and_node_name_match() {
         assert!(hello().claims("c", ClusterId(8), "b"));
         assert!(
             !hello().claims("c", ClusterId(9), "b"),

@@ -1,4 +1,4 @@
-//! The id that a node of 0.2.0 gives the writes of a script: see [`crate::replication::former_scripts`].
+//! The idempotency id that a 0.2.0 node attaches to each write of a script: see [`crate::replication::former_scripts`].
 
 use super::codec::codec;
 

@@ -14,7 +14,7 @@ const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 pub enum Objection {
     #[error("protocol version {0} is neither {VERSION} nor an adjacent version")]
     Version(u16),
-    /// Both sides log this, so it names the node and the versions.
+    /// A node's version is unsupported. Both ends log the text, so it names the node and the versions.
     #[error(
         "node {0} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
          and start them on the new version"
@@ -39,7 +39,7 @@ pub enum Objection {
     Unidentified,
     #[error("node {id} was seen at {at} a moment ago, and may still run there")]
     MayRunElsewhere { id: NodeId, at: String },
-    /// Any objection but [`Objection::OtherCluster`], as the dialler receives it.
+    /// A reason for refusal that the dialler received as text, and only displays.
     #[error("{0}")]
     Stated(String),
 }
@@ -58,7 +58,7 @@ impl Objection {
 mod tests {
     use super::*;
 
-    /// A node of version 0.2.0 that founded its own cluster joins the other cluster only if the text ends in "another cluster".
+    /// Version 0.2.0 recognizes a cluster id mismatch by the suffix "another cluster", so that text must not change.
     #[test]
     fn cluster_id_mismatch_keeps_its_released_wire_text() {
         let released = "cluster id 01 is not 02: another cluster";

@@ -26,7 +26,7 @@ use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
 
-/// Implements [`Codec`](super::codec::Codec) by two functions that the types already have.
+/// Implements [`Codec`](super::codec::Codec) for each type by delegating to its existing methods `$put` and `$read`.
 macro_rules! encoded_by {
     ($put:ident, $read:ident: $($type:ty),*) => {
         $(codec!($type, |it, out| <$type>::$put(it, out), |reader| <$type>::$read(reader)?);)*
@@ -100,8 +100,8 @@ fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES);
 }
 
-/// Marks that a writer id precedes the quorum; no valid quorum has this encoding. Sent only while all members support
-/// [`TRACKING`](crate::cluster::TRACKING).
+/// Marks that the writing client's id precedes the encoded quorum options, which never have this encoding. Sent only while all
+/// members support [`TRACKING`](crate::cluster::TRACKING).
 const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
 
 fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {

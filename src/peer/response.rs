@@ -61,7 +61,7 @@ messages! {
         18 => LastContact(ago_ms: Option<u64>),
         /// The responder's data size and limits.
         69 => Fill(report: FillReport),
-        /// The result of a command, for a peer that reads [outcomes](crate::cluster::OUTCOMES).
+        /// A command's reply and whether it took effect, for peers that support [outcomes](crate::cluster::OUTCOMES).
         31 => Finished {
             outcome: CommandOutcome,
             /// The write that a later `WAIT` waits for.
@@ -80,15 +80,15 @@ messages! {
             shape: ReplyShape,
             number: u64,
         },
-        /// Several long replies to fetch in parts, each as its name, RESP type and id.
+        /// Name-value pairs whose values are too long for one message. Each has its name, RESP type and an id for fetching it.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
         /// The regions are cleared. Holds the [dot](crate::model::Delta::dot_of_clear) of each deletion.
         32 => Cleared(dots: Vec<(Region, Dot)>),
         /// One page of a key scan.
         12 => Keys {
-            /// Each key, preceded by its token.
+            /// Each key with its token (its position on the hash ring).
             keys: Vec<(u64, Bytes)>,
-            /// The token at which the scan continues, if more keys may follow.
+            /// The hash ring position at which the scan continues, if more keys may follow.
             next: Option<u64>,
         },
         /// The total key counts of the requested regions.
@@ -115,9 +115,9 @@ messages! {
         },
         /// A region's clock and other metadata at the start of a sync.
         8 => Snapshot(snapshot: Snapshot),
-        /// Leaf hashes, in the order of the branches asked for.
+        /// The Merkle tree's leaf hashes under the requested branches, in request order.
         9 => Leaves(hashes: Vec<u128>),
-        /// Those of the requested versions that are live on the responder.
+        /// The subset of the requested versions that the responder holds as live versions.
         24 => Held(versions: HeldVersions),
         /// Elements of a long reply.
         20 => Part {
@@ -135,11 +135,11 @@ messages! {
         /// A frame of a backup file, and the position of the next frame. `None` at the end of the file, or if the file does not
         /// exist.
         25 => Backup(frame: Option<(Bytes, FramePosition)>),
-        /// Keys that have changed.
+        /// A page of the responder's log of changed keys, for client-side caching.
         72 => KeyLog(page: KeyLogPage),
         /// The state of the responder's ACL users after the merge.
         26 => Users {
-            /// All users if the request carried a different digest, and otherwise empty.
+            /// All of the responder's ACL users if their digest differs from the requester's; otherwise empty.
             records: Vec<UserRecord>,
             /// The digest of all the responder's users.
             digest: u128,

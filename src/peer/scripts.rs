@@ -12,7 +12,7 @@ use crate::commands::scripting::Notice;
 /// The record with which another node can finish a script of version 0.2.0 after a crash.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FailoverLog {
-    /// The id of the log. The script's writes use the following numbers as idempotency ids.
+    /// The id of the failover log. The idempotency ids of the script's writes count up from this number.
     pub number: u64,
     /// The client's database.
     pub db: Db,
@@ -20,7 +20,7 @@ pub struct FailoverLog {
     pub quorum: Quorum,
     /// The client's command and its arguments.
     pub args: Vec<Bytes>,
-    /// See [`crate::commands::Session::caller`].
+    /// The encoded identity of the client that called the script: see [`crate::commands::Session::caller`].
     pub caller: Option<Bytes>,
 }
 

@@ -74,8 +74,8 @@ impl Request {
         }
     }
 
-    /// Encodes the request like [`Request::put`], but as a list of buffers. An argument longer than `shared` bytes is included
-    /// without a copy; all other buffers pass through `encoded`.
+    /// Encodes the request as a list of buffers. A command argument longer than `shared` bytes becomes its own buffer, without a
+    /// copy. The callback `encoded` is applied to each newly allocated buffer.
     pub fn pieces(
         &self,
         features: u64,

@@ -9,11 +9,12 @@ use super::{Item, RdbError};
 
 const DAMAGED: RdbError = RdbError::Damaged("Bloom filter");
 
-/// Each layer halves the error rate and adds a hash, and a double can be halved 1,074 times. Merged filters have more layers.
+/// Limits for a valid Bloom filter. Each sub-filter halves the error rate and adds a hash function, and a double can be halved
+/// only 1,074 times. Merging concurrent filters can add further sub-filters.
 const MAX_HASHES: u32 = 1100;
 const MAX_LAYERS: usize = 1 << 14;
 
-/// Limits each layer's counts, so that their sum over all layers fits an integer reply.
+/// Limits a Bloom sub-filter's counts, so that their sum over all sub-filters fits an integer reply.
 const MAX_COUNT: u64 = 1 << 48;
 
 const CHUNK_BYTES: usize = 128 << 10;
@@ -31,11 +32,11 @@ pub(crate) struct BloomHeader {
 pub(crate) struct BloomScaling {
     /// RedisBloom's flags.
     pub(crate) options: u32,
-    /// The ratio of a new layer's capacity to that of the last.
+    /// The factor by which each new sub-filter's capacity exceeds that of the previous one.
     pub(crate) expansion: u32,
 }
 
-/// One plain Bloom filter.
+/// One fixed-size sub-filter (layer) of a scalable Bloom filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct BloomLayer {
     /// The size of the bit array.
@@ -44,7 +45,7 @@ pub(crate) struct BloomLayer {
     pub(crate) items: u64,
     /// The false-positive rate at full capacity.
     pub(crate) error: f64,
-    /// Derived from the false-positive rate.
+    /// Filter bits per item, derived from the false-positive rate.
     pub(crate) bits_per_item: f64,
     /// How many bits an item sets.
     pub(crate) hashes: u32,
@@ -130,7 +131,7 @@ fn hashes_for(bits_per_item: f64) -> u32 {
 }
 
 impl BloomHeader {
-    /// Sums `figure` over all layers.
+    /// Sums the value that `figure` returns for each sub-filter.
     pub(crate) fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
         self.layers.iter().map(figure).fold(0, u64::saturating_add)
     }
@@ -155,7 +156,7 @@ impl BloomHeader {
         out.into()
     }
 
-    /// Reads and checks what [`BloomHeader::encode`] wrote.
+    /// Decodes and validates a Bloom filter header, the first chunk of `BF.SCANDUMP`.
     pub(crate) fn decode(chunk: &[u8]) -> Option<BloomHeader> {
         // Re-encoding the header validates its redundant fields.
         Self::parse(chunk)

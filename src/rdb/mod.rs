@@ -41,16 +41,14 @@ pub enum RdbError {
     /// The named structure is malformed.
     #[error("it is damaged (bad {0})")]
     Damaged(&'static str),
-    /// The checksum does not match.
     #[error("it is damaged (wrong checksum)")]
     Checksum,
     /// No known server writes this version of the format.
     #[error("RDB version {0} is unknown")]
     Version(u16),
-    /// A type that cannot even be skipped, since values do not state their size.
+    /// An unknown value type. It cannot be skipped, because RDB values do not state their size.
     #[error("it is damaged or from a newer server (unknown type {0})")]
     UnknownType(u8),
-    /// Reading failed.
     #[error(transparent)]
     Io(io::Error),
 }
@@ -84,7 +82,6 @@ impl Dialect {
     }
 }
 
-/// The type of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Type {
     /// A type that redynamo supports.
@@ -128,7 +125,7 @@ pub enum Item {
     /// A member of a sorted set.
     Scored {
         member: Bytes,
-        /// Never NaN.
+        /// The member's score, which is never NaN.
         score: f64,
     },
     /// A field of a hash.
@@ -152,7 +149,6 @@ pub enum Item {
         /// How many entries were ever added.
         entries_added: u64,
     },
-    /// A consumer group.
     Group {
         name: Bytes,
         /// The last id delivered to the group.
@@ -175,7 +171,7 @@ pub enum Item {
         delivered: u64,
         deliveries: u64,
     },
-    /// Takes the place of a `Consumer` item before the pending entries that `XNACK` has released.
+    /// Marks that the following pending entries have no consumer, because `XNACK` released them.
     Released,
     /// The stream's idempotency settings (`XCFGSET`). Follows the groups and precedes the `Message` items.
     Window(IdempotencyWindow),

@@ -1,4 +1,4 @@
-//! A snapshot, record by record.
+//! Reads an RDB snapshot record by record.
 
 use std::io::Read;
 
@@ -23,7 +23,7 @@ const EXPIRY_SECONDS: u8 = 253;
 const SELECT: u8 = 254;
 const END: u8 = 255;
 
-/// Bytes in each part of a long string.
+/// Long strings are read in chunks of this many bytes.
 const PART: u64 = 1 << 20;
 
 /// Returns whether a file that begins with these bytes is a snapshot.
@@ -31,7 +31,6 @@ pub(crate) fn is_snapshot(start: &[u8]) -> bool {
     start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
 }
 
-/// A key of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotKey {
     pub db: u64,
@@ -146,7 +145,7 @@ impl<R: Read> SnapshotReader<R> {
         Ok(Some(record))
     }
 
-    /// There is no checksum before version 5, and `rdbchecksum no` writes 0.
+    /// Verifies the snapshot's checksum, if any: there is none before RDB 5, and `rdbchecksum no` writes 0.
     fn check_sum(&mut self) -> Result<(), RdbError> {
         let computed = self.input.checksum;
         let stated = if self.version >= 5 {

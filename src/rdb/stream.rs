@@ -1,4 +1,4 @@
-//! A stream: its entries in listpacks, its counters, and its consumer groups.
+//! Decodes an RDB stream value: its entries in listpacks, its counters, and its consumer groups.
 //!
 //! The encoding has five revisions. The second added counters, the third the time a consumer was last active, the fourth
 //! idempotent producers, the fifth entries released by `XNACK`.
@@ -15,11 +15,11 @@ use crate::base::stream_settings::IdempotencyWindow;
 
 const DAMAGED: RdbError = RdbError::Damaged("stream");
 
-/// Flags of an entry.
+/// The flag bits of a stream entry in a listpack.
 const DELETED: u64 = 1;
 const SAME_FIELDS: u64 = 2;
 
-/// The section of the stream to read after the current consumer's pending entries.
+/// The section of an RDB stream value that the decoder reads next.
 #[derive(Clone, Copy)]
 enum Stage {
     Entries { nodes: u64 },

@@ -18,7 +18,7 @@ pub(super) enum Shape {
     /// A member, and its score as a double.
     BinaryScore,
     Field,
-    /// The expiry, stored as `time - base + 1` or 0 for none, then the field's name and value.
+    /// A hash field: its expiry (`time - base + 1`, or 0 for none), then its name and value.
     ExpiryThenField {
         base: u64,
     },
@@ -29,13 +29,13 @@ pub(super) enum Shape {
 pub(super) enum Value {
     Done,
     Text(Text),
-    /// Items that follow each other in the input.
+    /// A collection whose items are stored one after another, without a compact encoding.
     Plain {
         shape: Shape,
         left: u64,
     },
     Nodes(Nodes),
-    /// Items that have been read already.
+    /// Items that were decoded in advance and are returned from memory.
     Buffered(std::vec::IntoIter<Item>),
     Stream(Box<Stream>),
 }
@@ -44,7 +44,7 @@ pub(super) enum Value {
 pub(super) struct Nodes {
     shape: Shape,
     encoding: Encoding,
-    /// Whether each node starts with a tag that marks it as packed or as one large element.
+    /// Whether each quicklist node starts with a tag that marks it as a listpack or as one large element.
     tagged: bool,
     left: u64,
     current: Option<Packed>,

@@ -46,7 +46,7 @@ pub enum RdbVersion {
     Redis72 = 11,
     /// Adds hash fields that expire.
     Redis74 = 12,
-    /// Encodes three boundary lengths of listpack items differently from all earlier versions.
+    /// Changes the trailing length field of listpack items that are exactly 2^14 - 1, 2^21 - 1 or 2^28 - 1 bytes long.
     Redis88 = 14,
     /// Has its own encoding of hash fields that expire.
     Valkey9 = 80,
@@ -139,7 +139,7 @@ impl EncodedValue {
         )
     }
 
-    /// Appends the start of a key's record, and returns the rest of it, which may be large.
+    /// Appends the header of a key's RDB record to `out`. Returns the value's body, which the caller must write next.
     pub(crate) fn put_record(
         self,
         out: &mut Vec<u8>,

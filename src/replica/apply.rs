@@ -3,7 +3,7 @@
 //!
 //! In-memory state changes only after the committer has accepted the batch, so a refused change has no effect.
 //!
-//! A dot is looked up only in its own row, never in the whole change, which may have a million rows.
+//! To avoid quadratic time, a dot is searched for only in its own row: one change may have a million rows.
 
 mod dot_changes;
 mod seen;
@@ -75,7 +75,7 @@ struct ReadyRows {
     others: Vec<Change>,
     moved: Moved,
     growth: DataSize,
-    /// The note of the gained dots, followed at `derived_at` by that of the derived state.
+    /// Encoded log records: the clock's new dots and, from offset `derived_at`, the changes to Merkle tree and counts.
     notes: Vec<u8>,
     derived_at: usize,
 }
@@ -297,7 +297,7 @@ impl ApplyPath<'_> {
                 )?);
             }
         }
-        // Skip this on a stand-in: it lacks most of the coordinator's data, and does not serve exact counter values.
+        // Only an owner checks for missed counter updates: a stand-in lacks most data, and does not serve exact values.
         if hint.is_none() {
             missed_updates.extend(delta.counters_ahead_of(&state.clock).cloned());
         }
@@ -494,7 +494,7 @@ impl ApplyPath<'_> {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
-        // Head rows come first: see [`in_order`].
+        // The updates are ordered with head rows first, so stop at the first other row.
         let heads = row_update
             .iter()
             .take_while(|row_update| row_update.tag == Tag::HEAD);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::model::RowKey;
 use crate::ring::Token;
 
-/// The number of high token bits that select a counter: the 14 bits of the hash slot, plus two.
+/// The number of high bits of a key's hash that select its arrival counter: the 14 bits of the hash slot, plus two.
 const BITS: u32 = 16;
 
 pub(crate) struct Arrivals(Box<[AtomicU32]>);

@@ -29,7 +29,7 @@ const BYTES_PER_ROW: usize = 4 << 10;
 type Rows = Vec<(Bytes, Cell)>;
 
 impl Replica {
-    /// Audits the terms, and some of the regions that have changed since their last audit.
+    /// Checks the in-memory terms, and some of the regions changed since their last check, against the store.
     pub(super) fn audit(&self) {
         let committed = self.committer.committed();
         self.terms.audit(&*self.store, self.partitions, committed);
@@ -95,7 +95,7 @@ impl Replica {
             self.apply_path().take_in(&mut derived, row, cell);
             derived.size.count_element(row, &Cell::default(), cell);
         }
-        // See rule 9 (digests).
+        // The in-memory counts and Merkle tree must match the stored rows. See rule 9 (digests).
         let counts = |state: &RegionState| Tally {
             next_deadline: 0,
             ..state.tally()
@@ -115,7 +115,7 @@ impl Replica {
             state.size,
             derived.size
         );
-        // See rule 10 (expiry).
+        // The expiry index must match the stored deadlines. See rule 10 (expiry).
         check!(
             state.expiry_index.sum() == derived.expiry_index.sum(),
             "the expiry index of {region} does not match its rows"

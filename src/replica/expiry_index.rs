@@ -32,17 +32,18 @@ pub(crate) struct ExpiryIndex {
     spilled: Option<Box<Spilled>>,
 }
 
-/// A summary of the deadlines that were dropped from the index to save memory.
+/// Lower bounds on the expiry times of keys that were evicted from the expiry index to save memory.
 #[derive(Debug)]
 struct Spilled {
-    /// A lower bound on the dropped deadlines of each Merkle leaf. It may be too early, because deleting a key does not update
-    /// it.
+    /// For each Merkle leaf, a lower bound on the expiry times of keys evicted from the expiry index. It may be too early,
+    /// because deleting a key does not update it.
     earliest: [u64; LEAVES],
-    /// A lower bound on the dropped deadlines of all leaves.
+    /// A lower bound on the expiry times of all keys evicted from the expiry index.
     first: u64,
-    /// The Merkle leaf being scanned, and the token at which to resume. The leaf's `earliest` covers only the tokens before that.
+    /// The Merkle leaf being scanned for expired keys, and the key hash at which to resume. Meanwhile the leaf's bound in
+    /// `earliest` covers only the scanned keys.
     visit: Option<(usize, u64)>,
-    /// Whether all of these deadlines came from a checkpoint, so that the warm-up replaces them with entries.
+    /// Whether these expiry bounds all came from a checkpoint, so that the cache warm-up can replace them with per-key entries.
     is_restored: bool,
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct ExpirySum {
 }
 
 impl ExpiryIndex {
-    /// Creates an index whose deadlines are all spilled.
+    /// Creates an expiry index from a checkpoint, which has only the earliest deadline of each Merkle leaf.
     pub(crate) fn of_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
         let mut index = ExpiryIndex {
             sum,
@@ -107,7 +108,7 @@ impl ExpiryIndex {
         earliest
     }
 
-    /// Adds entries for deadlines that a checkpoint has already counted. Does nothing once the index was reset or has spilled.
+    /// Adds per-key entries to an index restored from a checkpoint. Does nothing if the index has since been reset or trimmed.
     pub(crate) fn load(&mut self, entries: BTreeMap<(u64, Token), u32>, is_last: bool) {
         if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
             self.keys.extend(entries);
@@ -115,7 +116,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Returns an index that only collects deadline changes, for [`ExpiryIndex::rejoin`].
+    /// Returns an index that buffers a reservation's deadline changes until [`ExpiryIndex::rejoin`] applies them.
     pub(crate) fn of_moves() -> ExpiryIndex {
         ExpiryIndex {
             moves: Some(Vec::new()),
@@ -123,15 +124,14 @@ impl ExpiryIndex {
         }
     }
 
-    /// Applies the deadline changes that `part` has collected.
+    /// Applies the deadline changes that a reservation buffered in `part`.
     pub(crate) fn rejoin(&mut self, part: &ExpiryIndex) {
         for &(token, before, after) in part.moves.iter().flatten() {
             self.moved(token, before, after);
         }
     }
 
-    /// Moves the deadline of a row of `token` from `before` to `after`, in milliseconds since the
-    /// epoch.
+    /// Changes the deadline of the key with hash `token` from `before` to `after`, in milliseconds since the epoch.
     pub(crate) fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
         if before == after {
             return;
@@ -156,8 +156,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Removes an entry, and returns whether it existed. A spilled key may remove the entry of another key with the same token
-    /// and deadline; that is harmless, because their leaf is scanned at that deadline.
+    /// Removes a key's index entry, and returns whether it existed. If that entry was evicted, this may remove another key's with
+    /// the same hash and deadline. That is harmless, because their Merkle leaf is scanned at that deadline.
     fn remove(&mut self, end: u64, token: Token) -> bool {
         let Some(keys) = self.keys.get_mut(&(end, token)) else {
             return false;
@@ -197,7 +197,7 @@ impl ExpiryIndex {
         visited.into_iter().chain(due).collect()
     }
 
-    /// Starts or resumes scanning a leaf. Returns the token at which to resume, or 0 for the start of the leaf.
+    /// Starts or resumes scanning a Merkle leaf for expired keys. Returns the key hash at which to resume, or 0.
     pub(crate) fn begin_visit(&mut self, leaf: usize) -> u64 {
         let Some(spilled) = &mut self.spilled else {
             return 0;

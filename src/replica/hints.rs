@@ -105,7 +105,7 @@ impl NewHint {
 }
 
 impl Hints {
-    /// Counts the stored hints.
+    /// Opens the hint store, and rebuilds its in-memory counts.
     pub(super) fn open(
         store: Arc<dyn Store>,
         partitions: Partitions,
@@ -262,7 +262,7 @@ impl Inner {
             .take(1)
             .for_each(|count| *count += 1);
         let queue = self.owners.entry(owner).or_default();
-        // Numbers must ascend, because delivery resumes after the last number that it read.
+        // Hint sequence numbers must ascend, because delivery resumes after the last number that it read.
         check!(
             queue.entries.back().is_none_or(|last| last.number < number),
             "hint {number} for {owner} is out of order"

@@ -40,17 +40,17 @@ use crate::model::Fault;
 use crate::model::view::UNISSUED;
 use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
-/// The number of dots that one lease allows each region. A busy region uses a few hundred thousand per second.
+/// The number of dots per region that one disk sync reserves in advance. A busy region uses a few hundred thousand per second.
 const LEASE: u64 = 1 << 22;
 
 /// After an unclean stop, dot counters skip a random 64-bit number shifted right by this many bits.
 const NEARNESS: u32 = 30;
 
-/// The format version, stored in the first byte of the mark file.
+/// The format version, stored in the first byte of the identity file.
 const FORMAT: u8 = 2;
 
-/// The key in [`Space::Node`] of the final row of a clean shutdown. Its value is the dot lease's ceiling, which is unique to that
-/// incarnation.
+/// The key in [`Space::Node`] of the final row of a clean shutdown. Its value is the highest reserved dot counter, which is
+/// unique to that run of the node.
 pub(crate) const LAST_KEY: &[u8] = b"last";
 
 /// The persisted identity: actor id, dot lease and shutdown state.
@@ -77,7 +77,7 @@ struct Mark {
 pub(crate) struct Circumstances {
     /// A random actor id, used if the stored one cannot be reused.
     pub(crate) fresh: ActorId,
-    /// Whether the store holds rows. If the mark file is missing, their origin is unknown.
+    /// Whether the store holds rows. If the identity file is missing, their origin is unknown.
     pub(crate) has_rows: bool,
     /// Whether the cluster already knows this node from an earlier run.
     pub(crate) returning: bool,
@@ -110,9 +110,9 @@ pub struct Identity {
     continued: bool,
     amnesiac: AtomicBool,
     synced: AtomicBool,
-    /// Serializes writes of the mark file, so that an older state never overwrites a newer one.
+    /// Serializes writes of the identity file, so that an older state never overwrites a newer one.
     marking: Mutex<()>,
-    /// Notified when the actor is proven or replaced.
+    /// Notified when peers confirm that the actor id is safe to reuse, or when a new id replaces it.
     trusted: Notify,
 }
 
@@ -144,8 +144,8 @@ impl Identity {
             Some(mark) => (mark.actor, mark.ceiling.saturating_add(nonce >> NEARNESS)),
             None => (given.fresh, 0),
         };
-        // Stay above all earlier ceilings, even of other actors, so that each incarnation writes a distinct final row at
-        // shutdown.
+        // Reserve dot counters above all earlier limits, even those of other actors. The shutdown record stores the limit, and
+        // must differ for each run.
         let spent = mark.map_or(0, |mark| mark.ceiling).max(floor);
         let skipped = known
             .filter(|mark| !mark.clean)
@@ -212,7 +212,7 @@ impl Identity {
         self.trusted.notify_waiters();
     }
 
-    /// Waits until the actor is proven and not doubted.
+    /// Waits until the actor may issue dots: its id is new or confirmed by peers, and there is no sign of a disk rollback.
     pub(crate) async fn until_trusted(&self) {
         loop {
             let trusted = self.trusted.notified();
@@ -223,14 +223,14 @@ impl Identity {
         }
     }
 
-    /// Records that a dot of `actor` was received that it never issued. Returns true only the first time, and only for the
-    /// current actor.
+    /// Stops `actor` from issuing dots, because a request contained a dot of it that it never issued. Returns true only the first
+    /// time, and only for the current actor.
     pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let incarnation = self.incarnation();
         incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
     }
 
-    /// Returns the highest dot counter that the stored lease allows.
+    /// Returns the highest dot counter that is reserved on disk, and so may be issued.
     pub(super) fn ceiling(&self) -> u64 {
         self.incarnation().ceiling.load(Ordering::Acquire)
     }
@@ -260,7 +260,7 @@ impl Identity {
         }
     }
 
-    /// Extends the dot lease if `highest`, the highest counter of any region, is near its end. Blocks on the disk.
+    /// Reserves more dot counters if `highest`, the highest counter of any region, is near the limit. Blocks on the disk.
     pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.incarnation().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
@@ -271,8 +271,8 @@ impl Identity {
         }
     }
 
-    /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. A node that
-    /// may have lost data stays amnesiac regardless of `amnesiac`. Blocks on the disk.
+    /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. `amnesiac`
+    /// flags possible data loss; false does not clear that flag. Blocks on the disk.
     pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.incarnation.load_full();
@@ -314,7 +314,7 @@ impl Identity {
         Ok(())
     }
 
-    /// Returns whether the mark file states that every acknowledged write was synced.
+    /// Returns whether the identity file states that every acknowledged write was synced.
     pub(crate) fn promises_synced(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
@@ -366,7 +366,7 @@ impl Identity {
 
     fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        // A concurrent switch to a new actor may already have set a higher ceiling.
+        // A concurrent switch to a new actor may already have reserved higher dot counters.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
         self.store.set_mark(&Mark { ceiling, ..now }.write())?;
@@ -380,7 +380,7 @@ impl Identity {
     }
 
     fn mark(&self, incarnation: &ActorIncarnation, ceiling: u64) -> Mark {
-        // The next incarnation starts above this ceiling, so lowering it would reuse dots.
+        // After a crash, dot counters resume above this limit, so lowering it would reuse dots.
         enforce!(
             ceiling >= self.ceiling().max(incarnation.floor),
             "the limit of reserved version numbers decreased to {ceiling}"

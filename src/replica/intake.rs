@@ -54,7 +54,7 @@ impl IntakeGate {
         self.retired.store(true, Ordering::Relaxed);
     }
 
-    /// Queues changes and their clock note for commit. The caller must first check that changes are accepted.
+    /// Queues changes for commit, with the record of their clock updates. The caller must first check that writes are accepted.
     pub(super) fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -70,7 +70,7 @@ impl IntakeGate {
         self.committer.last()
     }
 
-    /// Accepts only `intake` from now on. `why` becomes the error text of refused changes.
+    /// Restricts the kinds of changes that the replica accepts. `why` becomes the error text of refused changes.
     pub fn set(&self, intake: Intake, why: impl Into<String>) {
         let why = why.into();
         self.was_limited
@@ -79,7 +79,7 @@ impl IntakeGate {
             .store((intake != Intake::All).then(|| Arc::new((intake, why))));
     }
 
-    /// Returns whether the current intake level is at least as permissive as `least`.
+    /// Returns whether the replica accepts at least the kinds of changes that `least` allows.
     pub(crate) fn takes(&self, least: Intake) -> bool {
         self.check_takes(least).is_ok()
     }
@@ -112,7 +112,7 @@ impl IntakeGate {
         was_limited.then(|| self.limit.load_full()).flatten()
     }
 
-    /// Fails if the current intake level is more restrictive than `least`.
+    /// Fails unless the replica accepts at least the kinds of changes that `least` allows.
     #[inline]
     pub(crate) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;

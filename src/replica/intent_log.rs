@@ -156,8 +156,8 @@ impl IntentLog {
             .collect()
     }
 
-    /// Returns a consistent snapshot of the selected regions' fences, and of the intents that have a fenced part in those
-    /// regions.
+    /// Returns a consistent snapshot of the selected regions' fences, and of the intents proposed in those regions under a
+    /// coordinator's term.
     pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state

@@ -6,10 +6,9 @@
 //! merge  (a sync's row)      ┘
 //! ```
 //!
-//! Everything up to the committer's queue happens at once, under the region's lock or a [reservation](long_work) of the keys, and is
-//! visible to the next reader;
-//! what must survive waits for the [`Commit`]'s ticket. So the order of commits is the order of changes, and a
-//! connection's commands may follow each other without waiting for the disk.
+//! A change is applied and queued for commit atomically, under the region's lock or a [reservation](long_work) of its keys, and
+//! is visible to the next reader. A caller that needs durability waits for the [`Commit`]'s ticket. Changes therefore commit in
+//! the order in which they were applied, and a connection's next command need not wait for the disk.
 //!
 //! A point read that misses the row cache reads the store on the caller's thread, which takes a few microseconds if the block is
 //! cached. Writes reach the store on the committer's own thread.
@@ -145,7 +144,7 @@ pub struct Commit<S> {
     pub replicated: Option<S>,
     /// Whether the command depended on data that it read, so that unseen versions are conflicts.
     pub conditional: bool,
-    /// Whether the command replaced counter shares, whose totals only this command has seen.
+    /// Whether the command overwrote or deleted counter increments, whose totals only this command has seen.
     pub took_sums: bool,
 }
 
@@ -279,8 +278,8 @@ impl Replica {
         }
     }
 
-    /// Like [`Replica::view`], but `read` may be restarted: if it runs long, and after each batch of counting a large collection
-    /// for its first access by rank.
+    /// Runs `read` on a read-only view of the declared keys. `read` is restarted if it runs long, or if a rank query pauses while
+    /// counting a large collection.
     pub(crate) fn view_keys<T>(
         &self,
         (region, demand): (Region, Demand),
@@ -302,7 +301,7 @@ impl Replica {
         }
     }
 
-    /// Makes one attempt of [`Replica::view_keys`]. Also returns whether ranks are still being counted.
+    /// Runs `read` once. Also returns whether it must be retried because a rank query has not finished counting rows.
     fn try_read<T>(
         &self,
         state: &RegionState,
@@ -516,7 +515,7 @@ impl Replica {
         )
     }
 
-    /// Applies a delta to the state returned by [`Replica::access_for`].
+    /// Applies a peer's delta. The caller must have locked the region or reserved the delta's keys.
     fn receive(
         &self,
         state: &mut RegionState,
@@ -594,7 +593,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether [`Replica::keep_up`] would wait.
+    /// Returns whether the commit queue is over its limit, so that new work must wait.
     pub(crate) fn is_behind(&self) -> bool {
         self.committer.over_limit() && !self.committer.has_failed()
     }

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 
 use crate::base::id::Region;
 
-/// Rows kept between two calls of [`NewSiblings::take`]; further ones are dropped.
+/// The maximum number of keys with new siblings that are buffered; further ones are not recorded.
 const MOST_NEW_SIBLINGS: usize = 1_000;
 
 /// The head rows of keys that have just gained siblings.

@@ -1,5 +1,5 @@
-//! Changes the fsync policy at run time. A weaker policy must wait until the mark file stops promising that every acknowledged
-//! write was synced. See rule 6 (amnesia).
+//! Changes the fsync policy at run time. Before a weaker policy takes effect, the identity file must record that acknowledged
+//! writes may be unsynced. See rule 6 (amnesia).
 
 use std::sync::Arc;
 

@@ -45,13 +45,12 @@ pub(crate) struct RegionState {
     pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
     pub(crate) counter: u64,
-    /// The value of `counter` when another actor's change last arrived; see
-    /// [`RegionState::has_learned_since`].
+    /// This node's dot counter at the time when another actor's change last arrived.
     pub(crate) learned: u64,
-    /// Counter shares started at or before this dot counter are not incremented again, because peers may hold later totals that
-    /// this node lost in a crash or dropped. See rule 3 (counters).
+    /// This node does not add to the running sums of counters that it started up to this dot counter, because peers may hold
+    /// later totals that it lost in a crash or dropped. See rule 3 (counters).
     pub(crate) forgot: u64,
-    /// Counters that this life of the node has left out, see [`ActorIncarnation::skipped`].
+    /// The inclusive range of dot counters that the node skipped at startup after a crash.
     skipped: (u64, u64),
     /// Changes when the region is dropped, wiped, rolled back or reopened, which invalidates any sync in progress. See rule 1
     /// (clock join).
@@ -68,7 +67,6 @@ pub(crate) struct RegionState {
     pub(crate) under: u64,
     /// Rows of collections that the store may not have yet.
     pub(crate) pending: RefCell<PendingRows>,
-    /// The region's [audit](super::audit) status.
     pub(super) audited: Audited,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
     pub(crate) ranks: RefCell<Ranks>,
@@ -77,7 +75,7 @@ pub(crate) struct RegionState {
     pub(crate) last: Ticket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
     pub(crate) ended: BTreeSet<Bytes>,
-    /// Whether entries of `ended` were [dropped](super::Reclaimer::shed) to save memory, and must be reloaded from the store.
+    /// Whether the list of keys that await tombstone cleanup was trimmed to save memory, and must be reloaded from the store.
     pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
     pub(crate) syncs_in_flight: SyncsInFlight,
@@ -90,7 +88,7 @@ pub(crate) struct RegionState {
     pub(crate) is_miscounted: bool,
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
-    /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
+    /// During a [reservation](crate::replica::long_work), whether this state covers the reserved keys or all others.
     pub(super) fence: Option<ReservedKeys>,
 }
 
@@ -99,7 +97,7 @@ pub(crate) struct RegionState {
 pub(super) enum Audited {
     #[default]
     Never,
-    /// Audited when this was the ticket of the region's latest change.
+    /// The region was last checked against the store at this commit ticket.
     At(Ticket),
     /// The region has too many rows to audit.
     TooLarge,
@@ -202,7 +200,8 @@ impl RegionState {
         self.learned = self.counter;
     }
 
-    /// Reports versions received from another node to the syncs in progress. If a sync delivered them, `by` is its peer's clock.
+    /// Reports versions received from another node to the anti-entropy syncs in progress. `by` identifies the sync that delivered
+    /// them, if any, by its peer's clock.
     pub(crate) fn note_arrival(&mut self, row: &Bytes, change: &RowChange, by: Option<&Clock>) {
         if !self.syncs_in_flight.is_empty() {
             let new = change
@@ -248,7 +247,7 @@ impl RegionState {
 
     /// Replaces or removes the region's range tombstone.
     pub(crate) fn set_clear(&mut self, clear: Option<Clock>) {
-        // See rule 2 (range tombstones).
+        // The tombstone may only grow until its rows are purged and the clock covers it. See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
             match &clear {
                 Some(clear) => check!(
@@ -300,7 +299,7 @@ impl RegionState {
         }
     }
 
-    /// Stops the operation if a reservation excludes the key of `row` from this state.
+    /// Stops the operation if the key of `row` is reserved by another operation, or lies outside its own reservation.
     #[inline]
     pub(crate) fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
@@ -349,7 +348,7 @@ impl RegionState {
         }
     }
 
-    /// Continues issuing dots from the current actor and counter of `whole`.
+    /// Makes a reservation issue its next dots from the current actor and counter of the region's state, `whole`.
     pub(crate) fn count_on_from(&mut self, whole: &RegionState) {
         (self.actor, self.counter) = (whole.actor, whole.counter);
         (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
@@ -525,7 +524,7 @@ impl RegionState {
     }
 }
 
-/// The value of `learned` in a reservation's state until another actor's change arrives.
+/// A sentinel which means that no other actor's change has arrived during a reservation.
 const NOTHING_LEARNED: u64 = u64::MAX;
 
 /// The record format without actor and counter, in which the counter is derived from the clock.

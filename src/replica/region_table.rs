@@ -134,7 +134,7 @@ impl RegionTable {
         self.following(region, locked)
     }
 
-    /// Like [`RegionTable::lock_beside`], but creates no region.
+    /// Locks a region if it exists, without waiting for reserved keys. The caller must read no rows.
     pub(crate) fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
         self.exists(region).then(|| self.lock_beside(region))
     }
@@ -145,7 +145,7 @@ impl RegionTable {
         self.lock_for(region, &KeySet::all)
     }
 
-    /// Like [`RegionTable::lock_soon`], but waits for a reservation only if it overlaps `keys`.
+    /// Locks a region once none of `keys` is reserved. Fails if a script has held the region for too long.
     #[inline]
     pub(crate) fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
         let state = self.state(region);
@@ -158,9 +158,8 @@ impl RegionTable {
         }
     }
 
-    /// Like [`RegionTable::lock_for`], for a caller that holds other regions: returns `None` instead of waiting for a
-    /// long-running operation. Unless all those regions sort before this one (`in_order`), waiting could deadlock, so the timeout
-    /// is very short.
+    /// Locks a region for a caller that already holds others. Returns `None` instead of waiting for a long-running operation.
+    /// Unless all held regions sort before this one (`in_order`), waiting could deadlock, so the timeout is very short.
     pub(crate) fn lock_further(
         &self,
         region: Region,
@@ -173,7 +172,7 @@ impl RegionTable {
         is_free.then(|| self.following(region, locked))
     }
 
-    /// Like [`RegionTable::lock_for`], but creates no region.
+    /// Locks a region if it exists, once none of `keys` is reserved. Fails if a script has held the region for too long.
     pub(crate) fn existing_for(
         &self,
         region: Region,
@@ -255,8 +254,8 @@ impl RegionTable {
         first + usize::from(region.partition.0)
     }
 
-    /// Runs `work` on the demanded keys, and restarts it whenever it is [stopped](super::long_work::Effort::stopped).
-    /// Work that was stopped must change nothing.
+    /// Runs `work` with exclusive access to the keys in `demand`. Restarts it if it is stopped for running long or for using an
+    /// undeclared key, so a stopped run must change nothing.
     #[inline]
     pub(super) fn within<T, E: From<Fault>>(
         &self,
@@ -276,7 +275,7 @@ impl RegionTable {
         }
     }
 
-    /// Waits until the demanded keys are free, then locks the region or reserves the keys.
+    /// Waits until the keys in `demand` are free, then locks the region or reserves the keys.
     #[inline]
     pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
         let mut access = if demand.length == Length::Long {

@@ -6,8 +6,8 @@
 //!        └─ release all, wait for it ◀────┘ it is not
 //! ```
 //!
-//! A step never waits for long while it holds a lock, so steps cannot deadlock. It starts over with all regions that it has met,
-//! so it ends. A long step of a few regions gets a [reservation](crate::replica::long_work) in each, as a long command does in one.
+//! A step never waits long while it holds a lock, so steps cannot deadlock. Each restart first locks all regions accessed so far,
+//! so restarts are finite. A long step over a few regions gets a [reservation](crate::replica::long_work) in each.
 
 mod held;
 mod proposed;

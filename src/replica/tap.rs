@@ -33,7 +33,7 @@ pub struct Tap {
     noted: Mutex<Result<Noted, TapError>>,
 }
 
-/// Why a tap lost track of the changed keys.
+/// Why the recording of changed keys failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TapError {
     /// The recorded changes exceeded the memory limit.
@@ -108,7 +108,7 @@ impl Taps {
         });
     }
 
-    /// Records a change in every tap that covers `region`. An error invalidates the tap, but never fails the write.
+    /// Records a change in every recorder that covers `region`. An error invalidates the recorder, but never fails the write.
     fn note(&self, region: Region, mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>) {
         let mut all = self.all.lock();
         all.retain(|tap| tap.strong_count() > 0);
@@ -124,7 +124,7 @@ impl Taps {
             .collect();
         drop(all);
         for tap in taps {
-            // Take the region's entry out of the tap, so that other regions do not wait while this one reads the store.
+            // Take the region's recorded changes out of the lock, so that other regions do not wait during store reads.
             let Ok(mut dirty) = tap.lend(region) else {
                 continue;
             };

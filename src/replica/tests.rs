@@ -144,7 +144,7 @@ fn batch_of_deltas_applies_in_order_and_continues_after_an_invalid_one() {
     assert_eq!(shown, [Some("2".into()), Some("3".into()), None]);
 }
 
-/// Dropping the second range tombstone with the first would make the rows that it hides visible again.
+/// If finishing a purge also removed the range tombstone of a later flush, the flushed rows would reappear.
 #[test]
 fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     let (_, replica) = new(1);
@@ -200,7 +200,7 @@ fn prefetch_waits_for_no_lock_and_changes_nothing() {
     );
 }
 
-/// The duplicate changes nothing, but the first copy may still wait for its commit, and a crash would lose it.
+/// A duplicate delta changes nothing, but the original may be uncommitted, and a crash would lose it.
 #[test]
 fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
     let (_, writer) = new(1);

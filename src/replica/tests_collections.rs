@@ -266,7 +266,7 @@ fn deleting_a_large_set_sends_one_row_and_purges_its_members_later() {
 }
 
 #[test]
-fn range_read_omits_an_element_whose_write_was_just_withdrawn() {
+fn range_read_omits_an_element_whose_write_was_just_rolled_back() {
     let (_, replica) = new(1);
     add(&replica, "s", "a").unwrap();
     let attempt = add(&replica, "s", "b").unwrap().1.unwrap().0;
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// Runs the event that `what` (12 to 19) selects: a delivery, sync, purge, tombstone removal or restart.
+    /// Simulates one event on replica `me`. `what` (12 to 19) selects a delivery, sync, purge, tombstone removal or restart.
     pub fn go_on(&mut self, me: usize, what: u64) {
         match what {
             12..=15 if !self.on_the_way.is_empty() => {
@@ -752,7 +752,6 @@ fn check_losses(seeds: std::ops::Range<u64>) {
 
 #[test]
 fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
-    // An element that a range tombstone hides is reported as superseded.
     let (_, replica) = new(1);
     (0..40).for_each(|n| drop(add(&replica, "k", &format!("{n}")).unwrap()));
     let element = RowKey::element(&row("k"), SET.tag(), b"7");

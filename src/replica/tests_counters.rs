@@ -7,7 +7,7 @@ use crate::causality::counter::share_of;
 use crate::model::KeyReader;
 
 const KEY: &[u8] = b"a";
-/// Enough fields that deleting the hash does not immediately replicate the other replicas' counter totals.
+/// Enough fields that the hash counts as large, so that deleting it defers the counter tombstones.
 const FIELDS: u64 = 90;
 
 struct Increment {

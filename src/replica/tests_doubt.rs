@@ -169,7 +169,7 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
     forgotten.identity().prove();
     let told = set(&forgotten, "k", "v");
     drop(forgotten);
-    // Try several random counter gaps, so that either incarnation may start higher.
+    // Each restart skips a random number of dots. Try several, so that the lost write's dot falls above or below the new ones.
     for fresh in 3..13 {
         store.restore(&before, true);
         let replica = open(&store, fresh);

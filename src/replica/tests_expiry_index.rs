@@ -18,7 +18,7 @@ enum Step {
     /// Trims the expiry index to this many entries.
     Spill(u64),
     /// Searches for one expired key without deleting it.
-    KeyReader,
+    FindExpired,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -32,7 +32,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Tell),
         1 => Just(Step::Restart),
         2 => (0..3u64).prop_map(Step::Spill),
-        2 => Just(Step::KeyReader),
+        2 => Just(Step::FindExpired),
     ]
 }
 
@@ -64,7 +64,7 @@ impl Side {
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
             Step::Spill(kept) => self.replica.reclaimer().spill_deadlines(kept * 8 * 32),
-            Step::KeyReader => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
+            Step::FindExpired => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
             _ => self.change(step, key, now),
         }
         self.replica.committer.commit_pending();

@@ -135,7 +135,7 @@ fn writes_that_read_existing_data_are_marked_conditional() {
 }
 
 #[test]
-fn write_outcome_distinguishes_sole_concurrent_and_replaced_versions() {
+fn write_is_reported_as_intact_conflicting_or_overwritten() {
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
     assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Stands));
@@ -294,7 +294,7 @@ fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt()
 }
 
 #[test]
-fn withdrawing_a_write_neither_undoes_increments_nor_restores_overwritten_ones() {
+fn write_rollback_neither_undoes_increments_nor_restores_overwritten_ones() {
     let (one, other) = (new(1).1, new(2).1);
     let mine = incr(&one, "n", 1);
     assert!(mine.only_shares() && !set(&one, "k", "v").only_shares());

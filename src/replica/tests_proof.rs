@@ -12,7 +12,8 @@ fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     pulling.missing(&held.rows).unwrap()
 }
 
-/// Concurrent pulls share their deletions. Otherwise the verification of one would restore a row that the other has just deleted.
+/// Concurrent syncs must learn of each other's deletions. Otherwise one would treat a row that the other has just deleted as
+/// missing, and restore it.
 #[test]
 fn row_deleted_by_a_concurrent_sync_is_not_reported_as_missing() {
     let [me, holds, deleted] = [1, 2, 3].map(|actor| Arc::new(new(actor).1));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Checks the cached ranks of the rows with the same key and tag as `kin` against a scan.
+/// Checks the cached ranks of the rows with the prefix `kin` against a scan.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
     let (mut row_source, mut ranks) = (replica.reader().rows(state), state.ranks.borrow_mut());
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());

@@ -24,7 +24,7 @@ enum Service {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyShare {
     No,
-    /// The keys of some partitions or databases.
+    /// Only the keys of some partitions or databases are available.
     Some,
     All,
 }
@@ -39,7 +39,7 @@ impl KeyShare {
         }
     }
 
-    /// Parses the output of [`KeyShare::word`].
+    /// Parses the name that `INFO` shows for this value.
     pub(crate) fn of_word(word: &str) -> Option<KeyShare> {
         let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
         all.into_iter().find(|share| share.word() == word)
@@ -190,7 +190,7 @@ impl Coordinator {
     }
 }
 
-/// Returns how many of `nodes` may fail in the worst order while the rest meet `need`; `None` if they do not meet it now.
+/// Returns how many of `nodes` may fail, in the worst case, while the rest form the quorum; `None` if they form none.
 fn spare(view: &ClusterView, nodes: impl Iterator<Item = NodeId>, need: Need) -> Option<usize> {
     if need.zones <= 1 {
         return nodes.count().checked_sub(need.replicas);

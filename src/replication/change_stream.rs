@@ -53,11 +53,11 @@ struct BatchInFlight(Mutex<Flight>);
 
 #[derive(Default)]
 struct Flight {
-    /// Set when the batch is sent, and taken by the task that awaits the response.
+    /// The pending peer call. Set when the batch is sent, and taken by the task that awaits the response.
     call: Option<Call>,
     is_late: bool,
     answer: Option<Result<Acknowledgement, CallError>>,
-    /// Indexed by the change's position in the batch.
+    /// The waker of the task that awaits each change, indexed by the change's position in the batch.
     waiting: Vec<Option<Waker>>,
     /// Callbacks that handle the results of changes that no task awaits.
     behind: Vec<Box<dyn FnOnce() + Send>>,
@@ -107,7 +107,7 @@ impl ChangeStreams {
         })
     }
 
-    /// Appends a [`Apply`](crate::peer::DeltaRequest::Apply) to a peer's stream.
+    /// Appends an [`Apply`](crate::peer::DeltaRequest::Apply) request to a peer's stream.
     pub(crate) fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> Receipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
@@ -133,7 +133,7 @@ impl ChangeStreams {
         self.questions.ask(peer, question)
     }
 
-    /// Sends a peer's open batch. If `only` is given, sends no batch but that one.
+    /// Sends the batch being collected for a peer. If `only` is given, does nothing unless that batch is the current one.
     fn close(&self, peer: NodeId, only: Option<&Arc<BatchInFlight>>) {
         // Hold the lock until the batch is sent, or the next batch could overtake it.
         let mut open = self.open.lock();

@@ -83,9 +83,8 @@ impl Tombstones<'_> {
         Ok(())
     }
 
-    /// For these head rows, subtracts the deleted sums from counters that other nodes incremented
-    /// concurrently. The node that deleted them does this once no peer can hold changes of the
-    /// region that are unknown here.
+    /// Corrects counters in these keys that this node deleted while another node incremented them, by subtracting the value at
+    /// deletion. Does nothing while a peer may hold changes to the region that this node lacks.
     pub(crate) async fn reconcile_counters(
         self,
         region: Region,

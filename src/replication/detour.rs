@@ -60,7 +60,7 @@ impl Coordinator {
     fn resumable(self: &Arc<Self>, mut detour: Detour, finished: Finished) -> Finished {
         if let (Reply::Long(long), Handler::Read(_)) = (&finished.reply, &detour.task.spec.run) {
             detour.task.until_ms = None;
-            // The coordinator may store the reply, so a strong reference would form a cycle.
+            // The coordinator may store the reply that owns this future, so a strong reference would form a cycle.
             let this = Arc::downgrade(self);
             long.resume_from(Box::pin(async move {
                 Some(Box::pin(this.upgrade()?.take(detour)).await?.reply)

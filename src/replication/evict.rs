@@ -31,8 +31,8 @@ pub(super) static EVICT: Spec = Spec::new(
 .events(Events::Evicts)
 .keys(Keys::FIRST);
 
-/// Replies 1 if the key was evicted, and 0 if it was gone or had expired. Replies nil if the key stays: it has been written since
-/// it was chosen, or has lost its deadline.
+/// Evicts a key. Replies 1 on success, and 0 if the key was gone or had expired. Replies nil and keeps the key if it was written,
+/// or its TTL was removed, after it was chosen for eviction.
 fn evict(call: &Call, draft: &mut Draft) -> Answer {
     let (key, written, is_volatile) = (call.arg(1), call.int(2)?, call.int(3)? != 0);
     let Some(deadline) = draft.deadline(key)? else {

@@ -93,7 +93,7 @@ impl Finished {
             }));
         }
         let wrote = wrote.last();
-        // `OtherTerm` is only returned to peers that support outcomes, even if the view lacks them because they have left.
+        // Only a peer that understands outcomes can cause `OtherTerm`, so send it even if that peer has left the cluster view.
         if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
             Response::Finished {
                 reply,
@@ -105,8 +105,8 @@ impl Finished {
         }
     }
 
-    /// Inverts [`Finished::into_response`], also for 0.2.0 peers; `None` for any other response. `unfold` extracts the client's
-    /// reply from the peer's.
+    /// Extracts a command's result from a peer's response, also in the 0.2.0 format; `None` if it holds no result. `unfold` is
+    /// applied to the reply, for example to strip trace events.
     pub(super) fn received(
         response: Response,
         unfold: impl FnOnce(Reply) -> Reply,

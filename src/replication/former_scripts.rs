@@ -13,7 +13,7 @@ use crate::resp::Reply;
 /// Handles a 0.2.0 script failover request: declines to be a standby, and reports every script as not running.
 pub(crate) fn answer_failover(update: &FailoverUpdate) -> Response {
     match update {
-        // Report "not running", or the standby would forever keep a script that this node ran before its upgrade.
+        // Report "not running", or a 0.2.0 peer would wait forever to take over a script that this node ran before its upgrade.
         FailoverUpdate::Runs(_) => Response::Reply {
             reply: Reply::Int(0),
             wrote: None,
@@ -25,7 +25,7 @@ pub(crate) fn answer_failover(update: &FailoverUpdate) -> Response {
 
 /// Returns the `UNKNOWN` response to a resent write, or to a 0.2.0 coordinator's query about such a write.
 ///
-/// The 0.2.0 coordinator uses this as the write's reply. If this node abstained, that coordinator would run the write again.
+/// A 0.2.0 coordinator passes this response on to the client. Without a response, it would run the write again.
 pub(crate) fn answer_resent() -> Response {
     Response::Reply {
         reply: unknown(),
@@ -33,8 +33,8 @@ pub(crate) fn answer_resent() -> Response {
     }
 }
 
-/// Returns the tag for the delta of a write with an id. Without it, replicas of 0.2.0 would apply the delta, deny knowing the
-/// write, and evaluate it again if this node dies before it answers.
+/// Returns the record that marks a delta with its write's idempotency id. Without it, a 0.2.0 replica would not recognize a
+/// resend of the write, and would run it again if this node dies before replying.
 pub(super) fn tag(id: IdempotencyId) -> Box<Answered> {
     let mut reply = BytesMut::new();
     unknown().put(&mut reply);

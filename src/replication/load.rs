@@ -11,11 +11,11 @@ use crate::cluster::view::OwnershipEpoch;
 use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 
-/// An admitted command. It counts until this is dropped.
+/// A guard that counts a command toward this node's load limit until it is dropped.
 pub(crate) struct Entered {
-    /// The ownership epoch in which the command began, and which it follows to its end.
+    /// Delays the completion of ownership changes until the command, which uses the owners from its start, has ended.
     _epoch: Option<Arc<OwnershipEpoch>>,
-    /// Dropped last, so that a node without commands holds no former epoch.
+    /// The command's share of the load limit. Dropped last, so that zero load implies that no command delays an ownership change.
     _share: Share,
 }
 
@@ -26,7 +26,7 @@ impl Entered {
         view: &ClusterView,
         args: &[Bytes],
     ) -> Result<Entered, Finished> {
-        // A larger command counts against the memory in flight, and must leave capacity here for small commands.
+        // Cap the charged size, so that a large command leaves capacity for small ones. Its memory is limited separately.
         let bytes: usize = args.iter().map(Bytes::len).sum();
         let share = load.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
             metrics::OVERLOADS.increment();
@@ -39,7 +39,7 @@ impl Entered {
     }
 }
 
-/// Work that continues after its reply holds no epoch.
+/// Work that continues after its reply counts as load, but does not delay ownership changes.
 impl From<Share> for Entered {
     fn from(share: Share) -> Entered {
         Entered {

@@ -29,7 +29,7 @@ struct State {
 pub(super) enum Healing {
     #[default]
     Unknown,
-    /// All members have been up for `HEALED_AFTER`.
+    /// All members have been up long enough (`HEALED_AFTER`) that stand-ins have probably handed off their writes.
     Likely,
     /// All members have been up for `HEALED_AFTER`, and each has since reported that it holds no data as a stand-in.
     Confirmed,
@@ -63,7 +63,7 @@ impl LostCopies {
         }
     }
 
-    /// Restarts the healing timer, because a stand-in still holds data that owners may lack.
+    /// Restarts the wait after which the cluster counts as repaired, because a stand-in still holds data that owners may lack.
     pub(super) fn postpone_healing(&self) {
         self.0.lock().whole_since = None;
         self.doubt();

@@ -98,14 +98,14 @@ pub(crate) use self::wrote::Wrote;
 #[derive(Clone)]
 pub struct Task {
     pub(crate) spec: &'static Spec,
-    /// Name and arguments.
+    /// The command's name, followed by its arguments.
     pub args: Arguments,
     pub db: Db,
     /// The client's quorums.
     pub quorum: Quorum,
     /// How many times the command has been forwarded; 0 if it came from a client.
     pub(crate) hops: u8,
-    /// The id that a 0.2.0 node gave the write. This node only passes it on: see [`former_scripts`].
+    /// The id with which a 0.2.0 node detects a resent write. This node only passes it on: see [`former_scripts`].
     pub idempotency_id: Option<IdempotencyId>,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
@@ -171,11 +171,9 @@ pub struct Coordinator {
     credit: Arc<write_credit::WriteCredit>,
     /// Limits the replication that continues after the client has its reply.
     behind: Arc<Budget>,
-    /// The cached and running scripts.
     scripts: Arc<Scripts>,
-    /// The cached function libraries.
     libraries: Libraries,
-    /// Watched keys that were written without being changed.
+    /// Keeps writes that change nothing visible from failing a `WATCH`.
     watched: Arc<scripts::watched::Watched>,
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<Waiters>,
@@ -185,10 +183,8 @@ pub struct Coordinator {
     feeds: export::Feeds,
     /// The terms under which this node coordinates.
     terms: Arc<HeldTerms>,
-    /// The read leases that this node holds.
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
-    /// Transfers large values between nodes.
     transfers: Arc<Transfers>,
     /// The state of steps: key locks, fences and pending votes.
     steps: step::StepTables,
@@ -309,8 +305,8 @@ impl Coordinator {
         self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
     }
 
-    /// Returns the deadline, on the clock of `node`, for starting a request that this node awaits for `timeout` and at most until
-    /// `until_ms`. `None` if that clock is unknown: the peer has not answered yet.
+    /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and
+    /// the local uptime `until_ms`. Returns `None` if the peer has not reported its clock yet.
     pub(super) fn until(
         &self,
         node: NodeId,

@@ -29,7 +29,7 @@ const WEIGHT: f64 = 1.0 / 16.0;
 /// A stand-in replaces a peer after this multiple of its p99 latency, but not before `LEAST_FORBEARANCE`.
 const FORBEARANCE: u32 = 8;
 const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
-/// A peer gets at most the timeout divided by this, which leaves time to try a stand-in.
+/// A slow peer is awaited for at most the peer timeout divided by this, which leaves time to try a stand-in.
 const LEFT: u32 = 3;
 
 /// The token bucket for hedges: each request adds `EARNED` tokens, up to `SAVED`.
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_with_few_latency_samples_gets_fixed_fractions_of_the_timeout() {
+    fn hedge_and_give_up_delays_use_defaults_until_enough_latency_samples_exist() {
         let peer_latencies = after([MS; 3]);
         assert_eq!(
             (
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_peer_is_hedged_at_its_p99_latency_and_replaced_much_later() {
+    fn requests_are_hedged_at_p99_latency_and_go_to_a_stand_in_much_later() {
         let mixed = (0..1000).map(|at| if at % 50 == 0 { 20 * MS } else { 2 * MS });
         let peer_latencies = after(mixed);
         let hedge = peer_latencies.hedge_after(PEER);

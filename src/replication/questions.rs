@@ -38,7 +38,7 @@ impl Questions {
         Arc::new(Questions { env, open })
     }
 
-    /// Adds a query to the peer's batch. The response is the same as for a [`Row`](crate::peer::SyncRequest::Row).
+    /// Adds a row query to the peer's batch. The response is that of a single [`Row`](crate::peer::SyncRequest::Row) request.
     pub(crate) fn ask(
         self: &Arc<Self>,
         peer: NodeId,

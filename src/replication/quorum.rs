@@ -29,7 +29,7 @@ pub struct Need {
     pub replicas: usize,
     /// R or W as requested, not capped by the number of owners.
     pub asked: usize,
-    /// The number of zones that must store a write. At most the zones that have owners are required.
+    /// The number of zones that must store a write. If the owners span fewer zones, those suffice.
     pub zones: u8,
     /// If set, stand-ins do not count toward the quorum.
     pub strict: bool,
@@ -89,8 +89,8 @@ pub(crate) struct ZoneCount {
 }
 
 impl Need {
-    /// If a write is in too few zones on either side of a layout change: how many zones it is in,
-    /// and how many it needs. `have` are the replica slots that stored it.
+    /// Returns the actual and required zone counts if a write is in too few zones, for either the current or the pending owners.
+    /// `have` lists the replica slots that stored the write.
     pub(crate) fn lacks_zones(
         &self,
         view: &ClusterView,
@@ -194,7 +194,7 @@ impl Quorums {
             .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
     }
 
-    /// Returns the smallest configured W. Ignores `dbs_with_own_n`, unless they are the only databases.
+    /// Returns the smallest W of the databases with the default replication factor, or of all databases if none has it.
     pub(crate) fn least_write(&self, dbs_with_own_n: &[Db]) -> usize {
         let numbered = || {
             self.databases
@@ -217,7 +217,6 @@ impl Quorums {
             .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
-    /// Returns whether a database is configured for strict quorums.
     pub(crate) fn is_strict(&self, db: Db) -> bool {
         self.of(db)
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))

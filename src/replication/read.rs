@@ -111,8 +111,7 @@ impl Question<'_> {
 pub(super) struct Asking {
     /// The number of peers that must respond.
     pub others: usize,
-    /// The peers in order: the first `others` are asked at once, the rest in place of failed or
-    /// slow ones.
+    /// The peers in order of preference. As many as must respond are queried first; the rest replace failed or slow ones.
     pub candidates: Nodes,
     /// The timeout of the whole query.
     pub timeout: Duration,
@@ -126,7 +125,7 @@ struct Merged {
     repair: Option<fan_out::Call>,
     /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
-    /// Like `differing`, for keys with more than [`LEVELLED`] rows.
+    /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows.
     large: Vec<Bytes>,
 }
 
@@ -266,7 +265,7 @@ impl QuorumReader {
         })
     }
 
-    /// Reads where this node is the whole quorum.
+    /// Reads from the local replica only, when this node alone satisfies the read quorum.
     #[inline]
     fn read_alone(
         &self,
@@ -288,7 +287,7 @@ impl QuorumReader {
         self.core.once_stored(finished, Some(region), had_failed)
     }
 
-    /// Returns whether this node counts for a read, and which peers to ask besides: owners first, then stand-ins.
+    /// Returns whether this node counts toward the read quorum, and which peers to query: owners first, then stand-ins.
     pub(super) fn to_read(
         &self,
         view: &ClusterView,
@@ -316,7 +315,8 @@ impl QuorumReader {
         (here, asking)
     }
 
-    /// Evaluates a read, unless its rows have gained a version since the peers responded. Also returns [`View::has_met_expired`].
+    /// Evaluates a read locally, and also returns whether it [encountered expired data](View::has_met_expired). Returns `None` if
+    /// its rows have gained a version since the peers responded.
     fn read_here(
         &self,
         region: Region,
@@ -347,8 +347,8 @@ impl QuorumReader {
         Some((answer.into(), has_met_expired))
     }
 
-    /// Returns whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A row
-    /// that cannot be read is left for the command to fail on.
+    /// Returns whether every local version of a command's keys has been checked against the responding peers. `cell` reads a key
+    /// under the region's lock. Unreadable rows are skipped, since the command will fail on them.
     pub(super) fn is_vetted(
         &self,
         vetted: &Vetted,
@@ -367,8 +367,8 @@ impl QuorumReader {
                     .all(|cell| vetted.unsure_of(&cell).next().is_none())
     }
 
-    /// Merges what peers know of some rows. Returns the peers that answered, which may be too few, and the versions that
-    /// their answers cover.
+    /// Queries peers about rows, and merges their versions locally. Returns the peers that responded, which may be too few, and
+    /// the versions that were checked against each.
     pub(super) async fn merge_from_peers(
         &self,
         region: Region,
@@ -417,7 +417,7 @@ impl QuorumReader {
         Ok((question.responders, vetted))
     }
 
-    /// Queries a peer again if its response does not cover all local versions. See rule 12 (late versions).
+    /// Queries a peer again if this node has since received versions that the peer may have deleted. See rule 12 (late versions).
     fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
         let vetted = &question.vetted;
         let mut unsure: Nodes = vetted
@@ -547,7 +547,7 @@ impl QuorumReader {
         Ok(question)
     }
 
-    /// Asks the next of the candidates; returns that peer.
+    /// Queries the next peer that has not been asked yet, and returns that peer.
     fn ask_next<'a>(&'a self, question: &mut Question<'a>) -> Option<NodeId> {
         let peer = *question.left.next()?;
         self.ask_it(question, peer);
@@ -701,8 +701,8 @@ impl QuorumReader {
         let repair = is_sent.then(|| self.transfers.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
-            // Ignore a digest mismatch caused only by this node's own writes since the query. Versions received from other nodes
-            // meanwhile may be stale.
+            // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
+            // arrived from other nodes meanwhile, since those may be stale.
             let differs = answer.digest != digest
                 && (answer.digest != *asked
                     || self.core.replica.has_learned_since(region, last_own));

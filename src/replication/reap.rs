@@ -190,7 +190,7 @@ impl Reaper<'_> {
         now: u64,
         strays: &Strays,
     ) -> Result<bool, Fault> {
-        // A TTL extension may exist only as an intent, which row queries miss. So the region must be fenced first.
+        // Row queries miss a TTL extension that exists only as an intent, so earlier terms' intents must be resolved first.
         let fence = match view
             .has_steps()
             .then(|| takeover::term_or_begin(self.coordinator, region))
@@ -263,7 +263,7 @@ impl Reaper<'_> {
         Ok(self.knows_all(view, region, &responders, strays))
     }
 
-    /// Returns whether enough peers are live for `knows_all` to succeed.
+    /// Returns whether the live nodes together are certain to hold every acknowledged write of the region.
     fn may_know_all(self, view: &ClusterView, region: Region) -> bool {
         let live: Nodes = view
             .nodes
@@ -318,8 +318,8 @@ impl Reaper<'_> {
             .copied()
             .collect();
         if !unanswered.is_empty() {
-            // A node that has lost its disk recovers only what it owns, and only from other owners
-            // and the stand-ins that are up.
+            // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
+            // stand-in is missing, because it has then recovered its data.
             let lacks_stand_in = unanswered.iter().any(|node| !holders.contains(node));
             let restarted = self.lost_copies.restarted(view).into_iter();
             unanswered.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));

@@ -62,12 +62,11 @@ impl Coordinator {
             })
     }
 
-    /// Runs a command to its end.
     pub async fn run(self: &Arc<Self>, task: Task) -> Finished {
         self.run_streamed(task).await.gathered().await
     }
 
-    /// Runs a command to its end; the elements of a long reply may stay at another node.
+    /// Runs a command to completion. A long reply may still have to be fetched from the node that produced it.
     pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
         let finished = self.finish(self.start(task)).await;
@@ -75,7 +74,6 @@ impl Coordinator {
         finished
     }
 
-    /// Waits for the end of a command that was started.
     pub async fn finish(&self, started: Started) -> Finished {
         match started {
             Started::Done(finished) => finished,
@@ -206,7 +204,7 @@ impl Coordinator {
         finished
     }
 
-    /// Tries the coordinator, then the rest of the preference list; or `only` one node.
+    /// Forwards a command to its coordinator, falling back to the preference list. If `only` is set, tries just that node.
     pub(super) async fn send(
         self: &Arc<Self>,
         region: Region,
@@ -328,8 +326,8 @@ impl Coordinator {
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
             let later = later.map(|read| read + time_limit);
-            // A large step also delays regions in which it reports no progress. Giving up would force a new term here, and abort
-            // that step.
+            // Keep waiting while large work progresses in any region, since the command may be queued behind a large step. Timing
+            // out would force a new term, which would abort that step.
             let behind_a_step = || {
                 let view = self.view.load();
                 self.progress
@@ -402,7 +400,7 @@ impl Coordinator {
     }
 }
 
-/// The only access that an unfenced write has to its coordinator, for when it cannot be evaluated at once.
+/// A restricted handle to the `Coordinator`, with which a write outside a step can forward itself or lock its keys.
 pub(super) struct Router(Arc<Coordinator>);
 
 impl Router {

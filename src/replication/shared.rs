@@ -40,11 +40,10 @@ const LEAST_BYTES_PER_MICRO: u64 = 10;
 /// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;
 
-/// The state that every part of the coordinator may use. It refers to none of them.
+/// The state shared by all components of the coordinator. It holds no reference to any component.
 pub struct CoordinatorCore {
     /// Time, randomness, tasks and the network.
     pub(super) env: Arc<dyn Env>,
-    /// This node's data.
     pub(super) replica: Arc<Replica>,
     /// The members, their liveness, and the owners of each partition.
     pub(super) view: ArcSwap<ClusterView>,
@@ -60,7 +59,6 @@ pub struct CoordinatorCore {
     pub(super) throttle: Throttle,
     /// Tracks large operations in progress, which extend timeouts.
     pub(super) progress: Arc<Progress>,
-    /// Client-side caching.
     pub(super) tracking: Arc<Tracking>,
     /// Whether deltas and row queries are batched.
     batches: AtomicBool,
@@ -162,8 +160,8 @@ impl CoordinatorCore {
         self.batches.store(false, Ordering::Relaxed);
     }
 
-    /// Returns whether `node` is sent batches. A node that is catching up is not, since its missed updates would delay change
-    /// after change.
+    /// Returns whether deltas and row queries for `node` are batched. They are not while it is catching up, since many deltas
+    /// would have to wait for writes that it has missed.
     pub(super) fn sends_batches_to(&self, view: &ClusterView, node: NodeId) -> bool {
         let standing = view.nodes.get(&node);
         standing.is_some_and(|it| it.health == Health::WELL)
@@ -247,7 +245,7 @@ impl CoordinatorCore {
         }
     }
 
-    /// Waits until the store has what a command wrote.
+    /// Waits until a command's writes are stored locally, and returns its result.
     pub(crate) async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
         match self.replica.committer().wait(ticket).await {
             Ok(()) => finished,

@@ -264,7 +264,7 @@ pub(crate) fn shown(steps: Vec<TracedStep>) -> Reply {
     }))
 }
 
-/// Inverts [`fold`]. Any other reply is returned unchanged, without events.
+/// Splits a peer's [traced reply](fold) into the reply and its events. An untraced reply is returned unchanged.
 fn unfold(folded: Reply) -> (Reply, Vec<TracedStep>) {
     let Reply::Array(parts) = folded else {
         return (folded, Vec::new());

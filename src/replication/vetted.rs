@@ -1,4 +1,4 @@
-//! Tracks which local versions the peers' read responses cover (see rule 12 (late versions)).
+//! Tracks which local versions a quorum read has checked against each peer (see rule 12 (late versions)).
 //!
 //! A peer's response covers the dots in the query and the versions in the response. A version that arrives later, by a hint, a
 //! sync or another response, may be one that the peer knows is deleted. Queries do not list collection elements, so a response
@@ -13,7 +13,7 @@ use crate::ring::Token;
 
 pub(super) type Dots = SmallVec<[Dot; 2]>;
 
-/// The versions that each peer's answers cover. The default has no peer, and so covers every version.
+/// The versions that a quorum read has checked against each peer. With no peers (the default), all count as checked.
 #[derive(Default)]
 pub(super) struct Vetted {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
@@ -23,12 +23,12 @@ pub(super) struct Vetted {
     by_peer: SmallVec<[Covered; 2]>,
 }
 
-/// What one peer's answers cover.
+/// The versions that a quorum read has checked against one peer.
 struct Covered {
     peer: NodeId,
-    /// The covered dots of head rows, sorted.
+    /// The dots of head rows that were in the query to the peer or in its response, sorted.
     dots: Dots,
-    /// The keys' [arrival count](Arrivals::mark) when the peer was last queried.
+    /// The [count of elements received](Arrivals::mark) for the keys when the peer was last queried, to detect later ones.
     arrivals: u32,
 }
 
@@ -75,7 +75,7 @@ impl Vetted {
         self
     }
 
-    /// Returns the peers whose answers do not cover some version of a row.
+    /// Returns the peers against which some version in `cell` has not been checked.
     pub(crate) fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own

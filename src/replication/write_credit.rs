@@ -33,7 +33,7 @@ pub(crate) struct WriteCredit {
 }
 
 impl WriteCredit {
-    /// Returns whether writes need credit.
+    /// Returns whether writes are throttled to the pace of eviction.
     #[inline]
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
@@ -51,7 +51,7 @@ impl WriteCredit {
         self.turn_due.notify_one();
     }
 
-    /// Replaces the credit.
+    /// Sets how many bytes clients may write before they must wait for eviction.
     pub(crate) fn grant(&self, bytes: u64, is_full: bool) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.is_full.store(is_full, SeqCst);
@@ -63,7 +63,7 @@ impl WriteCredit {
         self.granted.notify_waiters();
     }
 
-    /// Returns whether writers have asked for a grant since the last call.
+    /// Returns whether writers have requested more write credit since the last call.
     pub(crate) fn take_demand(&self) -> bool {
         self.is_wanted.swap(false, SeqCst)
     }
@@ -92,7 +92,7 @@ impl WriteCredit {
         }
     }
 
-    /// Wakes the evictor.
+    /// Returns the notification that wakes the eviction task.
     pub(crate) fn turn_due(&self) -> &Notify {
         &self.turn_due
     }

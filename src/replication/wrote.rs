@@ -34,7 +34,6 @@ impl Wrote {
         }
     }
 
-    /// Returns these writes with `later` appended.
     #[must_use]
     pub(crate) fn and(mut self, later: &Wrote) -> Wrote {
         self.append(later);
@@ -75,7 +74,7 @@ pub(super) struct DotSpan {
 }
 
 impl DotSpan {
-    /// A special value of `copies`: all owners have the writes, or they were reported as lost.
+    /// A special replica count that ends further checks: all owners have the writes, or they were reported as lost.
     pub(crate) const SETTLED: u8 = u8::MAX;
 
     fn of(dot: Dot) -> DotSpan {
@@ -95,7 +94,7 @@ pub struct ConnectionWrites {
 }
 
 impl ConnectionWrites {
-    /// Notes the writes of a command. A node that is alone keeps only the last: any later owner begins by pulling them all.
+    /// Records a command's writes for `WAIT`. A single node keeps only the last, since a node that joins first copies them all.
     #[inline]
     pub fn note(&mut self, wrote: &Wrote, is_alone: bool) {
         if is_alone {
@@ -134,7 +133,8 @@ impl ConnectionWrites {
         open
     }
 
-    /// Records the copies of the span that ends at `last`, so that the next `WAIT` need not ask again.
+    /// Caches how many replicas have the connection's writes up to dot counter `last`, so that the next `WAIT` need not ask
+    /// again.
     pub(super) fn confirm(&self, origin: Origin, last: u64, synced: bool, copies: u8) {
         if let Some(spans) = &self.spans
             && let Some(span) = spans.lock().get_mut(&origin)

@@ -18,10 +18,9 @@ use crate::base::num::parse_i64;
 const MAX_DEPTH: usize = 16;
 /// The maximum line length, and the maximum allocation for a declared length before its data arrives.
 const MAX_LINE_BYTES: usize = 64 << 20;
-/// A longer command is streamed, because encoding would copy it.
+/// A command above this size is written argument by argument, to avoid copying it into a buffer.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// Appends a command.
 pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     let frames: SmallVec<[_; 8]> = words
         .iter()
@@ -32,7 +31,6 @@ pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     debug_assert!(encoded.is_ok(), "the encoder makes the room that it needs");
 }
 
-/// Writes a command.
 pub(crate) fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
     let words: SmallVec<[&[u8]; 8]> = words.iter().map(AsRef::as_ref).collect();
     if words.iter().map(|word| word.len()).sum::<usize>() > MAX_COPIED_BYTES {

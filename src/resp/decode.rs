@@ -351,7 +351,7 @@ impl Decoder {
         Ok(true)
     }
 
-    /// Reads the header of a bulk.
+    /// Reads the length header of a bulk string.
     #[inline]
     fn length(&mut self, buffer: &mut BytesMut) -> Result<Option<usize>, ProtocolError> {
         let Some((length, taken)) = self.header(buffer, ProtocolError::LengthTooLong)? else {

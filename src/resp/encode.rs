@@ -73,7 +73,7 @@ pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out
     }
 }
 
-/// Appends the header of a pair, if shape and protocol have one.
+/// Appends a two-element array header if `protocol` encodes the pairs of this reply type as nested arrays.
 pub(super) fn encode_pair(shape: ReplyShape, protocol: Protocol, out: &mut BytesMut) {
     if matches!(
         (shape, protocol),

@@ -10,9 +10,6 @@ pub struct UnbalancedQuotes;
 /// Splits `line` into arguments; none for a blank line. Within double quotes `\n`, `\r`, `\t`, `\b`, `\a` and `\xHH`
 /// stand for bytes and any other escaped byte for itself; within single quotes only `\'` is special. A quote may open
 /// inside a word, and must be closed at the end of one. A NUL ends the line.
-///
-/// # Errors
-/// [`UnbalancedQuotes`].
 pub fn split(line: &[u8]) -> Result<Arguments, UnbalancedQuotes> {
     let mut arguments = Arguments::new();
     let line = line.split(|&byte| byte == 0).next().unwrap_or_default();

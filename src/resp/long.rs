@@ -49,7 +49,7 @@ struct Rest {
     count: Option<Box<dyn FnOnce() -> u64 + Send>>,
     left: u64,
     items: Items,
-    /// Fetches the next batch when `items` is exhausted.
+    /// Fetches the next batch of elements when the buffered ones are used up.
     more: Option<More>,
     resume: Option<Box<Resume>>,
 }
@@ -66,7 +66,7 @@ pub enum ReadProgress {
     Enough,
     /// The reply was read to its end.
     All,
-    /// The local elements are exhausted. Await this future, and pass its result to [`Long::bring`].
+    /// More elements must be fetched from another node. Await this future, and pass its result to [`Long::bring`].
     Here(BoxFuture<'static, Vec<Reply>>),
 }
 

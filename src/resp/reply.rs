@@ -1,7 +1,7 @@
 //! The reply to a command, modelled on RESP3. [`encode()`](super::encode()) writes it in the client's protocol.
 //!
-//! A node that forwards a command gets its reply back in the compact form of [`Reply::put`] and [`Reply::read`], so
-//! that the client's own node can write it in the client's protocol. Tags of that form are only ever appended.
+//! The reply to a forwarded command travels in a compact, protocol-independent encoding ([`Reply::put`], [`Reply::read`]), and
+//! the client's node converts it to RESP2 or RESP3. The type tags of that encoding never change.
 
 use super::long::Long;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
@@ -27,9 +27,8 @@ pub enum Reply {
     Nil,
     /// Null; a null array in RESP2, as for an aborted EXEC or a BLPOP timeout.
     NilArray,
-    /// A blocking command has no result yet. The caller retries with these arguments, in which
-    /// references to "now" are replaced by what they meant at that moment. A client sees a null
-    /// array.
+    /// A blocking command has no result yet. The caller retries with these arguments, in which relative ids such as `XREAD`'s `$`
+    /// are resolved. A client sees a null array.
     NotYet(Vec<Bytes>),
     Array(Vec<Reply>),
     /// An ordered map; a flat array in RESP2.
@@ -121,7 +120,7 @@ impl Reply {
         }
     }
 
-    /// Returns whether this is a [`Reply::Named`] with a [`Reply::Long`] among its values.
+    /// Returns whether this is a map-like reply ([`Reply::Named`]) with a streamed value.
     pub(crate) fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }

@@ -10,8 +10,8 @@
 //! common level λ. A zone that would leave its bounds is fixed at the bound and gets its own level. This minimizes Σ
 //! load²/weight.
 //!
-//! Shares are exact fractions. If every node takes its ideal rounded up or down, and every zone likewise, an assignment
-//! exists: give every partition the same fraction of every node, and round the flow.
+//! Ideal loads are exact fractions. An assignment of whole partitions exists in which every node and zone holds its ideal load,
+//! rounded up or down: spreading each partition over all nodes is a fractional flow, which can be rounded to an integer flow.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ impl Share {
     }
 }
 
-/// The ideal loads of a set of members.
+/// The number of partition replicas that each zone and node should hold, given the members' weights.
 #[derive(Debug)]
 pub(super) struct Ideal {
     /// The number of owners of each partition.
@@ -55,7 +55,7 @@ pub(super) struct Ideal {
     pub(super) zones: Vec<Zone>,
 }
 
-/// The ideal load of one zone.
+/// A zone, and the number of partition replicas that it should hold.
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) name: String,
@@ -69,7 +69,7 @@ pub(super) struct Zone {
     pub(super) share: Share,
 }
 
-/// The ideal load of one node.
+/// A node, and the number of partition replicas that it should hold.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -106,9 +106,9 @@ impl Ideal {
         self.zones.iter().flat_map(|zone| &zone.nodes)
     }
 
-    /// Distributes all partition replicas over the zones by water-filling. While zones violate their bounds, the side with the
-    /// larger total violation (under or over) is fixed at its bounds, because correcting the other side would only increase that
-    /// violation.
+    /// Distributes all partition replicas over the zones in proportion to weight, within each zone's minimum and maximum. Each
+    /// iteration pins either the zones below their minimum or those above their maximum, whichever are further out in total
+    /// (pinning the others would only push them further out), and redistributes the remaining replicas.
     fn pour(&mut self, partitions: u128) {
         let mut places = partitions * u128::from(self.owners);
         let mut free: Vec<&mut Zone> = self.zones.iter_mut().collect();
@@ -159,12 +159,12 @@ impl Zone {
         );
     }
 
-    /// Returns how far the zone's share is below its minimum, in units of `1 / share.parts`.
+    /// Returns how many replicas the zone's ideal load is below its minimum, as a numerator over `share.parts`.
     fn short(&self, partitions: u128) -> u128 {
         (partitions * u128::from(self.least) * self.share.parts).saturating_sub(self.share.of)
     }
 
-    /// Returns how far the zone's share is above its maximum, in units of `1 / share.parts`.
+    /// Returns how many replicas the zone's ideal load is above its maximum, as a numerator over `share.parts`.
     fn over(&self, partitions: u128) -> u128 {
         self.share
             .of
@@ -181,7 +181,7 @@ struct Level {
 }
 
 impl Level {
-    /// Returns the level at which `nodes` hold `places` replicas in total, and at most `cap` each.
+    /// Returns the replicas per unit of weight at which `nodes` hold `places` replicas in total, and at most `cap` each.
     fn of<'a>(nodes: impl Iterator<Item = &'a Node> + Clone, places: u128, cap: u128) -> Level {
         let mut level = Level {
             places,
@@ -214,7 +214,7 @@ impl Level {
         }
     }
 
-    /// Returns whether a node of this weight reaches `cap`. Always false for the initial level, whose weight is 0.
+    /// Returns whether a node of this weight reaches the per-node limit on replicas. False while the total weight is 0.
     fn fills(self, weight: u32) -> bool {
         self.weight > 0 && u128::from(weight) * self.places >= self.cap * self.weight
     }
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_share_a_partition_as_evenly_as_their_sizes_allow() {
+    fn replicas_are_spread_over_zones_as_evenly_as_zone_sizes_allow() {
         let bounds = |nodes: &[(u32, usize)], replicas| -> Vec<(u64, u64)> {
             ideal(nodes, 16, replicas)
                 .zones

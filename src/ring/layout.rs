@@ -57,7 +57,7 @@ pub struct Layout {
 pub struct NodeShare {
     /// The number of partitions that the node owns.
     pub owned: u64,
-    /// The number of partitions whose first owner is this node. It coordinates them while all nodes are healthy.
+    /// The number of partitions whose owner list starts with this node.
     pub(crate) coordinated: u64,
 }
 
@@ -158,7 +158,7 @@ impl Layout {
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
-    /// Counts the partitions in which `node` owns the data of `db`. For `None`, see [`Layout::kinds`].
+    /// Counts the partitions in which `node` owns the data of `db`; `None` means a database with the default replication factor.
     pub(crate) fn owned_of(&self, node: NodeId, db: Option<Db>) -> u64 {
         self.partitions
             .iter()
@@ -228,9 +228,9 @@ impl Layout {
             .collect()
     }
 
-    /// Returns a lower bound on the moves from `previous` to any layout that gives these members their ideal loads, rounded. It
-    /// uses replica counts only, so zone constraints may require more. A database with a smaller N uses only a prefix of the
-    /// balanced owner lists, so its bound is capped at the actual moves.
+    /// Returns a lower bound on the number of replicas that must move to get from `previous` to a balanced layout of this
+    /// layout's members. Zone constraints may require more. A database with fewer replicas than others is not balanced
+    /// separately, so its bound is capped at the number that actually move.
     pub fn least_moves(&self, previous: &Layout) -> u64 {
         let least = |db: Option<Db>| {
             let replicas = self.replicas.of(db.unwrap_or(Db::OWN));
@@ -340,7 +340,7 @@ impl Layout {
         self.check_load()
     }
 
-    /// Computes the ideal loads of this layout's members.
+    /// Computes how many partition replicas each member should hold.
     pub(super) fn ideal(&self) -> Ideal {
         Ideal::new(&self.members, self.partitions, self.replicas.most())
     }
@@ -453,7 +453,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Checks that every node owns its ideal load, rounded, and coordinates a proportional share of it.
+    /// Checks that every node owns its fair share of partitions, rounded, and is first owner of a proportional part of them.
     fn check_load(&self) -> Result<(), String> {
         let ideal = self.ideal();
         for node in ideal.nodes() {

@@ -13,8 +13,8 @@
 //!
 //! # Algorithm
 //!
-//! **Choosing** owners is one min-cost flow problem. Each partition supplies r replicas. A replica flows to a zone, then over an
-//! edge of capacity 1 to a node in that zone, then to the sink:
+//! **Choosing** owners is one min-cost flow problem. Each partition supplies one unit of flow per replica. A unit flows to a
+//! zone, then over an edge of capacity 1 to a node in that zone, then to the sink:
 //!
 //! ```text
 //!            ┌─ least ──────────────────┐
@@ -23,15 +23,15 @@
 //!                                                                              └─1─► spill ─►
 //! ```
 //!
-//! Keeping an owner costs 0 and adding one costs 1, so the cheapest maximum flow has the fewest moves. Source and sink both have
-//! a capacity of exactly Q · r, so all their edges are saturated. Each zone therefore gets its minimum in each partition, and
-//! each node gets its ideal load rounded down. An extra replica must pass through its zone's remainder and then the global
-//! remainder, so nodes and zones stay within one of their ideal. The flow also chooses which nodes are rounded up. `ideal` shows
-//! that such a flow exists.
+//! Keeping an owner costs 0 and adding one costs 1, so the cheapest maximum flow moves the fewest replicas. The capacities of
+//! source and sink both equal the total number of replicas, so all their edges are saturated. Each zone therefore gets its
+//! minimum in each partition, and each node gets its ideal load rounded down. Extra replicas pass through edges that limit the
+//! rounding per zone and in total, so nodes and zones stay within one of their ideal. The flow also chooses which nodes are
+//! rounded up. The `ideal` module shows that such a flow exists.
 //!
-//! **Ordering** the owners solves the same problem once per list position. Each partition supplies one unit, which may flow to
-//! any unlisted owner in a least-used zone. A node's target is its total if every partition were split evenly among its
-//! candidates. The sink side also balances each (previous owner, node) pair, which spreads the load of a failed node. Keeping a
+//! **Ordering** the owners solves one min-cost flow per position in the owner lists. Each partition supplies one unit, which may
+//! flow to any of its unplaced owners in a least-used zone. A node's target is its total if every partition were split evenly
+//! among its candidates. Each (preceding owner, node) pair is balanced too, which spreads the load of a failed node. Keeping a
 //! position costs 0, so few coordinators change.
 
 use std::collections::BTreeMap;
@@ -112,8 +112,8 @@ fn choose(ideal: &Ideal, partitions: Partitions, before: Before) -> Owners {
     dealer.deal(partitions)
 }
 
-/// Builds the sink side of the network for [`choose`], which limits node and zone loads. Returns the node vertices in the order
-/// of [`Ideal`].
+/// Adds the flow network's edges to the sink, which limit how many replicas each node and zone receives. Returns the nodes'
+/// vertices, grouped by zone in the order of [`Ideal`].
 fn drains_by_weight(
     dealer: &mut Dealer,
     ideal: &Ideal,
@@ -182,7 +182,7 @@ fn freshest(list: &[NodeId], left: &[NodeId], zone_of: &BTreeMap<NodeId, usize>)
         .collect()
 }
 
-/// Picks one of `eligible` for each partition.
+/// Picks, for each partition, which of its `eligible` owners takes `position` in its owner list, balancing the nodes.
 fn deal_position(
     position: usize,
     partitions: Partitions,
@@ -224,8 +224,8 @@ fn deal_position(
 /// The denominator for fractions of a partition. It is divisible by every owner count up to [`MAX_REPLICAS`].
 const WHOLE: u128 = 720_720;
 
-/// Builds the sink side of the network for [`deal_position`], which limits the load of each node and of each (node, preceding
-/// owner) pair.
+/// Adds the flow network's edges to the sink for one position in the owner lists. They limit how often each node takes that
+/// position, in total and after each preceding owner.
 fn drains_by_pair(
     dealer: &mut Dealer,
     partitions: Partitions,
@@ -253,12 +253,12 @@ fn shuffled(partitions: Partitions, version: u64) -> Vec<Partition> {
     })
 }
 
-/// Returns the sort key by which `partition` tries zones: a hash, scaled down for zones that should own more.
+/// Returns the sort key of `zone` as a candidate for `partition`: a hash, scaled down for zones that should own more.
 fn zone_affinity(partition: Partition, zone: &Zone) -> u64 {
     affinity(partition, zone.name.as_bytes(), zone.share)
 }
 
-/// Returns the sort key by which `partition` tries nodes: a hash, scaled down for nodes that should own more.
+/// Returns the sort key of `node` as a candidate for `partition`: a hash, scaled down for nodes that should own more.
 fn node_affinity(partition: Partition, node: NodeId, share: Share) -> u64 {
     affinity(partition, &node.0.to_be_bytes(), share)
 }
@@ -342,8 +342,8 @@ impl Dealer {
         self.offers.push((partition, node, pipe));
     }
 
-    /// Builds the sink side for groups of target loads that sum to `places`. Each load and each group receives its target,
-    /// rounded up or down. Returns one vertex per load.
+    /// Adds a vertex for each target load in `groups`, and returns the vertices. Their edges to the sink carry `places` units of
+    /// flow in total, and give each vertex and each group its target, rounded up or down.
     fn drains(&mut self, places: u64, groups: Vec<(Share, Vec<Share>)>) -> Vec<Vec<Vertex>> {
         let spill = self.vertex();
         let mut due = 0;
@@ -370,7 +370,8 @@ impl Dealer {
         at
     }
 
-    /// Connects `at` to the sink with capacity `floor(share) - taken`, and to `remainder` with the capacity needed to round up.
+    /// Lets `share` units of flow reach the sink, of which `taken` already have other edges. The remaining whole units flow from
+    /// `at` directly; a fraction is rounded up to one unit, which flows through `remainder`.
     fn rounded(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
         self.net.pipe(at, self.sink, share.floor() - taken, 0);
         self.net

@@ -85,8 +85,8 @@ impl Ring {
         self.lists.get(start..start + members).unwrap_or(&[])
     }
 
-    /// Returns a region's replication factor. With `other`, uses whichever of the old and new layouts is not in effect for the
-    /// partition.
+    /// Returns a region's replication factor. During a layout change, `other` selects the layout that the partition does not use:
+    /// the new one before it switches, and the old one afterwards.
     fn replicas(&self, region: Region, other: bool) -> usize {
         let turned = self
             .turned
@@ -122,8 +122,8 @@ impl Ring {
         self.first_of(region, self.owners(region.partition), false)
     }
 
-    /// During a layout change, returns a region's owners in the layout that is not in effect for it. `others` are its partition's
-    /// owners in that layout.
+    /// Truncates `others`, the partition's second owner list during a layout change, to the region's replication factor in the
+    /// layout that this list comes from.
     pub(crate) fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }
@@ -187,7 +187,6 @@ pub(super) fn preference_lists(layout: &Layout) -> Vec<NodeId> {
                 .rev()
                 .for_each(|owner| move_to_front(&mut walk, *owner));
             if last_round {
-                // The partition's owners are at the front of `walk`.
                 backwards.push(domains.sorted(&walk, owners.len()));
             }
         }
@@ -229,8 +228,8 @@ impl Domains {
         }
     }
 
-    /// Sorts the stand-ins in `walk`, which follow the first `owners` entries. Sorting by the number of earlier members in the
-    /// same zone is equivalent to repeatedly picking from the least-used zone.
+    /// Orders a preference list. The first `owners` nodes of `walk` keep their positions; the stand-ins after them are sorted by
+    /// the number of earlier nodes in their zone, so that the least-used zone comes first.
     fn sorted(&self, walk: &[NodeId], owners: usize) -> Vec<NodeId> {
         let mut used = vec![0; self.zones];
         let ranked = walk.iter().enumerate().map(|(at, node)| {

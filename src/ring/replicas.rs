@@ -8,10 +8,10 @@
 //! change moves up to twice the minimum for a database with a small N. Per-database factors are refused while a member runs a
 //! version that cannot read them.
 //!
-//! The owners after a database's prefix are its first stand-ins. One of them coordinates as a *proxy* while no owner of the
-//! region is ready. A proxy is never authoritative: it queries the live owners before each command, and only they count towards
-//! the quorum. Reordering the list can change a region's owners. While N changes, the old and the new layout each use their own
-//! N.
+//! Owners of a partition beyond a database's replication factor N are that database's first stand-ins. One of them coordinates as
+//! a *proxy* while no owner of the region is ready. A proxy is never authoritative: it queries the live owners before each
+//! command, and only they count towards the quorum. Reordering a partition's owners can change a region's owners. While N
+//! changes, the old and the new layout each use their own N.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ impl Replicas {
         self.all
     }
 
-    /// Returns the per-database overrides. An override may equal the default, and is kept when the default changes.
+    /// Returns the per-database replication factors. One may equal the default, and is kept when the default changes.
     pub(crate) fn own(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }
@@ -103,7 +103,7 @@ impl Replicas {
         self.each().all(|number| (1..=most).contains(&number)) && !self.own.contains_key(&Db::OWN)
     }
 
-    /// Encodes the per-database overrides.
+    /// Encodes the per-database replication factors.
     pub(super) fn put_own(&self, out: &mut impl BufMut) {
         put_varint(out, self.own.len() as u64);
         for (db, replicas) in &self.own {
@@ -111,7 +111,7 @@ impl Replicas {
         }
     }
 
-    /// Decodes the output of [`Replicas::put_own`].
+    /// Decodes the per-database replication factors.
     pub(super) fn read_own(&mut self, reader: &mut Reader) -> Decoded<()> {
         for _ in 0..reader.count()? {
             self.own.insert(Db(reader.u8()?), reader.u8()?);

@@ -80,7 +80,7 @@ impl Token {
 /// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
 /// and the next `}`, or the whole key if that tag is missing or empty.
 pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
-    // Most keys are short and have no tag. Two overlapping blocks show that faster than a call to memchr.
+    // Most keys are short and have no hash tag. Scanning two overlapping 16-byte blocks for `{` is faster than memchr.
     let has_brace = |block: &[u8; 16]| block.iter().fold(false, |has, byte| has | (*byte == b'{'));
     if let (..=32, Some(first), Some(last)) = (key.len(), key.first_chunk(), key.last_chunk())
         && !has_brace(first)
@@ -117,7 +117,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     })
 }
 
-/// The checksum of each byte when one, two or three zeros follow it.
+/// Lookup tables for four bytes at a time: the CRC-16 of each byte followed by one, two or three zero bytes.
 static CRC16_AHEAD: [[u16; 256]; 3] = {
     let mut tables = [[0; 256]; 3];
     let mut at = 0;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_its_slot_then_its_hash_and_fits_a_signed_cursor() {
+    fn ring_token_combines_slot_and_key_hash_and_fits_in_an_i64() {
         let token = Token::of(b"foo");
         assert_eq!(token.slot().number(), 12182);
         assert_eq!(token.raw() & ((1 << 48) - 1), xxh3_64(b"foo") >> 16);
@@ -216,7 +216,7 @@ mod tests {
         }
 
         #[test]
-        fn a_token_lies_between_the_first_and_the_last_of_its_slot(key: Vec<u8>) {
+        fn ring_token_of_a_key_is_within_the_token_range_of_its_hash_slot(key: Vec<u8>) {
             let (token, slot) = (Token::of(&key), Slot::of(&key));
             prop_assert_eq!(token.slot(), slot);
             prop_assert!(Token::first_of(slot) <= token && token <= Token::last_of(slot));

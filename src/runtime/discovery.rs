@@ -33,7 +33,7 @@ pub(crate) async fn join(
     introduction: &Introduction,
     me: &Member,
 ) -> Option<Welcome> {
-    // Reply "no cluster" to peers only while searching, so that the reply is never outdated.
+    // Report "no cluster" to peers only while this node looks for one to join, so that the report is never outdated.
     let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
     let welcome = tokio::select! {
         biased;

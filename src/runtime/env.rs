@@ -24,7 +24,6 @@ pub(crate) struct TokioEnv {
 }
 
 impl TokioEnv {
-    /// An environment that reaches peers over `links`.
     pub(crate) fn new(links: Arc<Links>) -> Self {
         TokioEnv { links }
     }

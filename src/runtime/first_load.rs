@@ -33,7 +33,7 @@ pub struct FirstLoad {
     pub state: PathBuf,
 }
 
-/// Connects to the node of this process without a port.
+/// Opens in-process connections to this node, for the import at startup.
 pub struct OwnNode {
     /// A private server that accepts commands while the public one replies `LOADING`. The configured users, renamed commands and
     /// client limits do not apply to it.
@@ -140,7 +140,7 @@ fn find_aof(config: &Config) -> Option<PathBuf> {
     find(config, &files.manifest).or_else(|| find(config, &files.single_aof))
 }
 
-/// A file in a directory that cannot be searched counts as present, so that the node does not start empty.
+/// Looks for a file in the data directory. If access fails, the file counts as present, so that the node does not start empty.
 fn find(config: &Config, name: &Path) -> Option<PathBuf> {
     let path = config.dir.join(name);
     (name.file_name().is_some() && path.try_exists().unwrap_or(true)).then_some(path)

@@ -161,7 +161,7 @@ pub(crate) fn note_fixed(config: &Config, membership: &Membership) {
     }
 }
 
-/// The `join` list, as it resolves at the start.
+/// The seed addresses of the `join` setting, as resolved at startup.
 pub(crate) struct Seeds {
     /// The addresses of other nodes.
     pub(crate) others: Vec<String>,
@@ -170,7 +170,7 @@ pub(crate) struct Seeds {
 }
 
 impl Seeds {
-    /// Finds this node in its `join` list.
+    /// Splits the `join` list into this node's own address and those of other nodes.
     pub(crate) fn of(config: &Config) -> Seeds {
         let others = config.join.iter().filter(|it| !is_own(config, it));
         let others: Vec<String> = others.cloned().collect();

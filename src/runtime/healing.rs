@@ -1,11 +1,11 @@
 //! Replacing a damaged store with an empty one, which the other owners refill by rule 6 (amnesia).
 //!
 //! ```text
-//! found at the start ── all keys have other owners ────┐
-//! found while running ── the others have all of it ────┴─▶ set aside ─▶ empty store, same member ─▶ refilled ─▶ deleted
+//! damage found at startup ── all keys have other owners ──┐
+//! damage found later ── other owners hold all its data ───┴─▶ move store aside ─▶ refill an empty one ─▶ delete the old
 //! ```
 //!
-//! A running node halts its committer, and `Keeper` reopens the store as after any storage failure.
+//! To replace its store, a running node stops committing, and then reopens the store as after any storage failure.
 
 use std::fmt::Display;
 use std::io;
@@ -32,7 +32,7 @@ use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, a
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum wait before replacing a damaged store, so that a peer that is replacing its own has left the quorums first.
 const NOTICE: Duration = Duration::from_secs(2);
-/// Damage that still fails reads after this long counts as blocking: see [`Node::check_replaceable`].
+/// If damage still fails reads after this long, the conditions for replacing the store are relaxed ([`Node::check_replaceable`]).
 const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
 
 /// Set once the node has started. After that, a damaged store is replaced without repeating the startup.
@@ -130,7 +130,7 @@ pub async fn run(server: Arc<Server>) {
 
 fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Result<()> {
     let replica = node.replica();
-    // Runs even if the store has failed, since its recovery may need the disk space.
+    // Free disk space even if the new store has failed, since its recovery may need the space.
     if replica.damage().is_refilling()
         && !replica.intake().takes(Intake::All)
         && is_short_of_space(node, dir)

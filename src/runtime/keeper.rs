@@ -94,7 +94,6 @@ pub(crate) struct Keeper {
 }
 
 impl Keeper {
-    /// A keeper of the server's node, whose open store is `open`.
     pub(crate) fn new(
         server: Arc<Server>,
         env: Arc<TokioEnv>,
@@ -154,7 +153,6 @@ impl Keeper {
         }
     }
 
-    /// Returns the currently open store.
     pub(crate) fn into_store(self) -> OpenStore {
         self.open
     }
@@ -255,7 +253,7 @@ impl Keeper {
                 .probes
                 .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
-            // Enough space for deletions suffices, since they free more.
+            // Enough free space to accept deletions suffices, since deletions free more.
             let has_space = self.space().await.is_some_and(|Left { space, needs }| {
                 needs.intake(space.free, Intake::Nothing) != Intake::Nothing
             });
@@ -329,8 +327,8 @@ impl Keeper {
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
             });
         }
-        // A running compaction counts twice: as space used and as space needed. With eviction the disk stays near its reserve, so
-        // each compaction would refuse writes. Exclude it; writers wait for the space instead.
+        // A running compaction counts both as used and as required space. With eviction the disk stays nearly full, so every
+        // compaction would cause refused writes. Omit it from the required space; writers wait for space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
         let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
             needs.without_merge()

@@ -42,7 +42,7 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MAX_WAITING: usize = 65_536;
 /// The minimum number of outstanding requests at which cancelled ones are purged.
 const LEAST_TO_SWEEP: usize = 1024;
-/// How often a link that changes its connection checks for the last response on the old one.
+/// While a link switches to a new connection, how often it checks whether the old one has received its last response.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The initial and maximum reconnect backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
@@ -53,7 +53,7 @@ const TAKEN_PER_MICRO: u64 = 4;
 /// read from the old connection.
 const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
-/// How long a commit outcome is delayed to share a write with the next request, if commits are at most this far apart.
+/// If commits are at most this far apart, each outcome message waits this long to share a socket write with the next request.
 const COMPANY: Duration = Duration::from_millis(2);
 
 /// A mutually authenticated connection.
@@ -83,12 +83,12 @@ struct Link {
 #[derive(Default)]
 struct LinkState {
     up: bool,
-    /// The features that both nodes have.
+    /// The bit set of protocol features that both nodes support.
     features: u64,
     out: Outbox,
-    /// Whether the output buffer contains a batch request.
+    /// Whether the output buffer contains a request that is itself a batch.
     has_batch: bool,
-    /// Whether all buffered requests may be delayed by [`COMPANY`] to share a write with the next one.
+    /// Whether all buffered requests may be delayed briefly ([`COMPANY`]) to share a socket write with the next request.
     may_wait: bool,
     /// When a commit outcome was last sent.
     concluded: Option<Instant>,
@@ -98,7 +98,7 @@ struct LinkState {
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
     /// When the peer last made progress, if responses are outstanding.
     silent_since: Option<Instant>,
-    /// The estimated time by which the peer has read the last write.
+    /// The estimated time by which the peer will have read all data sent so far.
     busy_until: Option<Instant>,
     /// The number of outstanding requests at which cancelled ones are next purged.
     sweep_at: usize,
@@ -218,7 +218,7 @@ impl LinkState {
             && self.busy_until.is_none_or(|until| until < Instant::now())
     }
 
-    /// Notes that a request was answered, and returns its waiter if there still is one.
+    /// Records that request `id` was answered, and returns the channel of its caller, if it is still pending.
     fn take_waiter(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
         let waiting = self.waiting.remove(&id);
         self.silent_since = (!self.waiting.is_empty()).then(Instant::now);
@@ -347,7 +347,7 @@ impl Link {
         }
     }
 
-    /// Serves the link until it breaks, switching connections when the TLS or secret settings change.
+    /// Runs the peer link until it fails, switching connections when the TLS or secret settings change.
     async fn carry_on(
         self: &Arc<Self>,
         mut current: Trusted,
@@ -386,7 +386,7 @@ impl Link {
                     Some(better) = successor.next() => break better?,
                     () = self.has_requests() => {}
                 }
-                // Yield so that other ready tasks can add their requests. A batch request has already waited for them.
+                // Yield so that other ready tasks can add requests to this socket write, unless they were batched already.
                 if !self.state.lock().has_batch {
                     yield_now().await;
                 }

@@ -107,7 +107,7 @@ pub(crate) struct Greeting {
 }
 
 impl Greeting {
-    /// Records how a handshake with a member has ended.
+    /// Records the success or failure of a handshake with a member.
     pub(crate) fn record(&self, member: NodeId, error: Option<&Error>) {
         let is_refusal =
             |error: &&Error| matches!(error.kind(), ErrorKind::PermissionDenied | STRANGER);
@@ -128,7 +128,7 @@ impl Greeting {
 
 /// The result of a successful outgoing handshake.
 pub struct Welcome {
-    /// Private, so that [`Welcome::link_to`] is the only way to use it.
+    /// The connection. It is private so that callers must verify the peer's identity, with [`Welcome::link_to`].
     stream: Stream,
     protection: Protection,
     sender: Option<NodeId>,
@@ -141,7 +141,7 @@ pub struct Welcome {
 }
 
 impl Welcome {
-    /// The connection, if the `expected` member is at its other end: see rule 15 (identity).
+    /// Returns the connection if the peer is the `expected` member: see rule 15 (identity).
     pub(crate) async fn link_to(
         mut self,
         expected: NodeId,
@@ -219,7 +219,7 @@ pub(crate) async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Wel
     }
 }
 
-/// Turns a TLS error about the peer into a refusal, so that the log names it.
+/// Converts a TLS error caused by the peer into a handshake refusal, so that the cause is logged.
 fn explain_tls(error: Error) -> Error {
     match error
         .get_ref()
@@ -374,8 +374,8 @@ pub(crate) async fn accept(
     };
     let membership = node.membership();
     if hello.is_misdirected(&membership, node.me) {
-        // The peer expected another member here. It was still admitted, so this node will connect to it and report the new
-        // address.
+        // The peer dialled this address to reach a different member. Refuse the link; this node will dial the peer and report its
+        // own address.
         return Err(refuse(stream, Objection::OtherMember(introduction.name.clone())).await);
     }
     let is_member = membership.members.contains_key(&member.id);

@@ -113,7 +113,7 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
         crate::base::version::announce_7_2();
     }
     lower_maxclients(&settings);
-    // Shared by both start attempts, so that a signal during the first also stops the second.
+    // Startup runs twice if the store is damaged. Both runs share this, so a signal during the first also stops the second.
     let stop = Arc::new(Notify::new());
     match attempt(settings.clone(), stop.clone(), importer) {
         Err(error) if healing::is_start_repeated(&config) => {
@@ -139,7 +139,7 @@ fn attempt(
         .build()
         .map_err(StartError::because)?;
     let ended = runtime.block_on(serve(settings, renames, stop, importer));
-    // The runtime's remaining tasks can be abandoned.
+    // The Tokio runtime's remaining tasks need not finish.
     if healing::is_start_repeated(&config) {
         // Wait for the ports to be released before the next start attempt.
         runtime.shutdown_timeout(COMMITTER_STOP_TIMEOUT);
@@ -539,7 +539,7 @@ fn keep_id(store: &dyn Store, id: NodeId) -> Result<(), StartError> {
 struct Joined {
     membership: Membership,
     me: NodeId,
-    /// The previous incarnation stored on disk; 0 if there is none, and `u64::MAX` after joining with an empty directory.
+    /// This node's previous incarnation number as stored on disk; 0 if none, `u64::MAX` after joining with an empty directory.
     last_incarnation: u64,
     /// Whether the node rejoins as an existing member, but with an empty directory.
     returning: bool,
@@ -646,7 +646,7 @@ async fn members(
     })
 }
 
-/// Checks whether a node without peers is configured to join another cluster, or was claimed by one.
+/// Checks whether a node without peers is configured to join another cluster, or is listed as a member by one.
 async fn check_alone(
     store: &dyn Store,
     config: &Config,

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 
 use crate::peer::frame::put_frame;
 
-/// A batch is closed at this size.
+/// The size at which a batch of outgoing frames is full.
 const BATCH_BYTES: usize = 128 << 10;
 
 /// Encoded frames, oldest first.
@@ -45,7 +45,6 @@ impl Outbox {
             .unwrap_or_else(|| std::mem::take(&mut self.open))
     }
 
-    /// Returns the number of queued bytes.
     pub(crate) fn len(&self) -> usize {
         self.urgent.len() + self.closed_bytes + self.open.0.len()
     }

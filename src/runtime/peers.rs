@@ -214,8 +214,8 @@ async fn serve(
     }
 }
 
-/// Applies a request now, and answers at once or from a separate task. A slow request runs entirely
-/// in that task: the peer expects no order among commands that it has not awaited.
+/// Executes a peer's request in arrival order, and responds at once or from a separate task. Slow requests run entirely in such a
+/// task, since the peer expects no order among commands that are in flight together.
 fn answer(node: &Arc<Node>, from: NodeId, id: u64, request: Request, answers: &Arc<Answers>) {
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());

@@ -10,11 +10,11 @@ use crate::server::Server;
 use crate::storage::backup::catalog::scheduled_name;
 
 const TICK: Duration = Duration::from_millis(250);
-/// How long the outcome of the previous job stays in `DYNAMO.BACKUP`, for clients that poll it.
+/// How long `DYNAMO.BACKUP` keeps showing the previous result before a scheduled backup starts, for clients that poll it.
 const STATUS_STAYS_MS: u64 = 1000;
 const RETRY_SECONDS: u64 = 60;
-/// The maximum delay of a scheduled backup. A restore applies the deletions seen by any node's file, so a much later file would
-/// remove keys from the whole backup.
+/// The maximum delay of a scheduled backup. A restore merges all nodes' files, including deletions, so one late file would remove
+/// the keys that were deleted meanwhile.
 const LATEST_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.

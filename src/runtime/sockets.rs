@@ -17,7 +17,6 @@ use crate::node::CurrentNode;
 use crate::server::listener::{ClientPort, Listener};
 use crate::server::{Server, admin};
 
-/// Everything this node listens on.
 pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,

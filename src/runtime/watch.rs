@@ -1,8 +1,8 @@
 //! Pure logic that detects stalled commits and decides which writes to accept for the free disk space.
 //!
-//! Deletions have a lower free-space threshold than other writes, but need one since they use space before freeing it. A node
-//! that is low on space stops coordinating but still counts for reads, which would otherwise fail when all disks fill. It resumes
-//! with a margin of a quarter of the reserve.
+//! Deletions need less free disk space than other writes, but some, since they use space before freeing it. A node that is low on
+//! space stops coordinating but still counts for reads, which would otherwise fail when all disks fill. It resumes when free
+//! space exceeds the threshold by a quarter of `disk-free-min`.
 
 use std::time::Duration;
 
@@ -47,8 +47,7 @@ const USUAL_LEAST: u64 = 64 << 20;
 pub(crate) struct DiskNeeds {
     /// The value of `disk-free-min`.
     set: u64,
-    /// The effective reserve. Only work that frees space may use it: deletions the first half,
-    /// compactions and flushes all of it.
+    /// The effective `disk-free-min`. Deletions may use half of this reserve, compactions and flushes all of it.
     least: u64,
     /// The space needed to flush the memtables.
     unwritten: u64,
@@ -92,7 +91,7 @@ impl DiskNeeds {
             .fold(self.least, u64::saturating_add)
     }
 
-    /// Returns the requirements without the next compaction.
+    /// Returns the disk space requirements, excluding the space for the next compaction.
     pub(crate) fn without_merge(self) -> DiskNeeds {
         DiskNeeds { merging: 0, ..self }
     }
@@ -110,12 +109,12 @@ impl DiskNeeds {
         }
     }
 
-    /// Returns whether free space is close enough to the threshold for writers to reach it at any moment.
+    /// Returns whether free disk space is so low that writes could reach the limit at any moment.
     pub(crate) fn is_tight(&self, free: u64) -> bool {
         self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
     }
 
-    /// Returns whether half the reserve is used, so writes must stop without waiting for peers to be notified.
+    /// Returns whether half of the reserved disk space is used, so writes must stop before peers are notified.
     pub(crate) fn is_urgent(&self, free: u64) -> bool {
         free < self.all().saturating_sub(self.least / 2)
     }
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_space_is_tight_near_the_reserve_and_urgent_below_half_of_it() {
+    fn free_disk_space_counts_as_low_near_the_reserve_and_critical_below_half_of_it() {
         let needs = DiskNeeds::of(
             12 * MIB,
             100 * MIB,

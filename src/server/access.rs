@@ -50,7 +50,7 @@ impl Server {
         }
     }
 
-    /// Resolves when the session's user has lost the right to a call.
+    /// Resolves when the session's ACL user loses permission to run `call`.
     pub(super) async fn revoked(&self, session: &mut Session, call: &Call<'_>, db: Db) -> Denial {
         let mut changes = self.accounts.changes();
         loop {
@@ -58,7 +58,7 @@ impl Server {
             if let Err(denial) = session.may(call, db) {
                 return denial;
             }
-            // The sender lives as long as the server.
+            // This cannot fail, because the channel's sender lives as long as the server.
             let _ = changes.changed().await;
         }
     }
@@ -87,7 +87,7 @@ impl Access for Server {
     }
 
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {
-        // Redis treats these denials as ordinary command errors, and omits them from `ACL LOG`.
+        // Redis treats a denied `SORT` pattern as an ordinary command error, and omits it from `ACL LOG`.
         if denial.reason != DenialReason::UnnamedKeys {
             self.accounts
                 .log_denial(session, &session.user, command, denial, context);

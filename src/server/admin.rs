@@ -1,6 +1,5 @@
-//! The admin port, for machines that watch this one: /metrics for Prometheus, /health for
-//! supervisors, /ready for load balancers. GET and HEAD, one request per connection, nothing that
-//! changes anything.
+//! The read-only HTTP admin port: /metrics for Prometheus, /health for supervisors, and /ready for load balancers. It supports
+//! GET and HEAD, with one request per connection.
 
 use std::sync::Arc;
 

@@ -12,7 +12,7 @@ use crate::resp::Reply;
 impl Server {
     /// Begins a backup with the present settings.
     pub(crate) fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
-        // The margin makes the backup fail before writes of clients do.
+        // A backup requires 25 % more free disk space than client writes do, so that it fails first on a full disk.
         let least = self.disk.lock().least;
         self.node().backups.begin_backup(
             name,

@@ -16,7 +16,7 @@ use crate::commands::{Session, Spec};
 use crate::config::{Config, OutputLimit};
 use crate::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
 
-/// With less `maxmemory` per client than this, the node counts as crowded. It is eight times a busy client's buffers.
+/// With less `maxmemory` per client than this (eight times a busy client's buffers), connections use smaller buffers.
 const CROWDED_BYTES: usize = 512 << 10;
 /// This many clients are admitted even without free memory, so that an operator can connect.
 const ALWAYS_ADMITTED: usize = 128;
@@ -24,7 +24,7 @@ const ALWAYS_ADMITTED: usize = 128;
 /// All connections of a node.
 pub(crate) struct Clients {
     entries: DashMap<u64, Arc<Client>>,
-    /// The number of entries. Every batch reads it under `maxmemory`, and the map's `len` would lock all shards.
+    /// The number of clients, cached because every batch reads it under `maxmemory` and `DashMap::len` locks all shards.
     count: AtomicUsize,
     last: AtomicU64,
     /// Limits the number of concurrent large batches under `maxmemory`.
@@ -51,7 +51,7 @@ pub struct Client {
     pub task: OnceLock<Waker>,
     /// Invalidations that wait to be written.
     pub mailbox: Mailbox,
-    /// Updated after each batch of requests.
+    /// A snapshot of the connection for `CLIENT LIST`, updated after each batch of requests.
     pub state: Mutex<ClientState>,
 }
 
@@ -88,7 +88,7 @@ impl Unread {
             self.over_since = None;
             return over(limit.hard);
         }
-        // The first excess only starts the timer, even with a period of zero: the client may be reading right now.
+        // Exceeding the soft limit first only starts the timer, even if the allowed time is zero: the client may be reading.
         let since = self
             .over_since
             .replace(self.over_since.unwrap_or_else(Instant::now));

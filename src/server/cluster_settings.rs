@@ -61,7 +61,7 @@ impl ClusterSettings {
         self.values.lock().clone()
     }
 
-    /// `CONFIG SET`. `set` changes the settings, and returns the names of those that differ.
+    /// Implements `CONFIG SET`. The callback `set` changes the settings, and returns the names of those that changed.
     pub(super) fn change(
         &self,
         pairs: &[(Bytes, Bytes)],
@@ -84,7 +84,7 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// Submits the values to a store that was opened again.
+    /// Writes the cluster-wide settings to the store after it was reopened.
     pub(super) fn store_again(&self) {
         self.store_settings(&self.values.lock());
     }
@@ -133,7 +133,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Loads the stored values, except for settings that were edited in this node's configuration.
+    /// Loads the stored cluster-wide settings, except those that were edited in this node's configuration.
     pub(super) fn read_settings(&self, store: &dyn Store) -> Result<(), StoreError> {
         let Some(raw) = store.get(Space::Node, KEY)? else {
             return Ok(());
@@ -162,7 +162,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns whether an edit has replaced a value of the cluster.
+    /// Applies cluster-wide settings that were edited in the local configuration. Returns whether any replaced a cluster value.
     fn apply_edits(&self) -> bool {
         let mut values = self.values.lock();
         let (before, mut edits) = (values.clone(), Vec::new());
@@ -191,7 +191,7 @@ impl ClusterSettings {
         values.records() != before.records()
     }
 
-    /// Records the cluster's settings among those that `CONFIG SET` has named, even if unchanged: a peer's may differ.
+    /// Records a new version of each cluster-wide setting in `pairs`, even if unchanged here, since a peer's value may differ.
     fn record_settings(&self, values: &mut ClusterValues, pairs: &[(Bytes, Bytes)]) {
         let named = pairs
             .iter()
@@ -203,7 +203,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Submits the values to the store. A failed store receives them when it is reopened.
+    /// Writes the cluster-wide settings to the store. After a store failure, they are written when it is reopened.
     fn store_settings(&self, values: &ClusterValues) {
         let node = self.current.get();
         let row = Change::put(Space::Node, KEY, values.to_bytes().to_vec());
@@ -212,7 +212,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns when this node's values are on its disk and at the live peers.
+    /// Syncs the cluster-wide settings to disk and sends them to the live peers, and waits for both.
     pub(super) async fn spread_settings(&self) {
         let records = self.values.lock().records().to_vec();
         tokio::join!(self.exchange_settings(records), self.sync_settings());
@@ -236,7 +236,7 @@ impl ClusterSettings {
         }
     }
 
-    /// Answers [`ServerRequest::Settings`].
+    /// Merges a peer's cluster-wide settings, and responds with this node's settings if they still differ.
     pub(super) fn answer_settings(
         self: Arc<Self>,
         records: Vec<SettingRecord>,
@@ -273,7 +273,7 @@ impl ClusterSettings {
     }
 }
 
-/// Passes to a node the live settings that it was not constructed with. Idempotent.
+/// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle().set_rules(rules(config));
     node.coordinator.quorums().set_zones(config.write_zones);

@@ -3,7 +3,7 @@
 //! The script runs on its client's node, and each of its commands as if the client had sent it. It is neither isolated nor
 //! atomic: an error or a crash leaves what it has written so far.
 //!
-//! It keeps its thread while a command waits. Lua 5.1 cannot yield across `pcall`, and replaying the script after each
+//! The script blocks its thread while a command waits. Lua 5.1 cannot yield across `pcall`, and replaying the script after each
 //! wait would take quadratic time.
 
 use std::sync::atomic::{AtomicBool, Ordering};

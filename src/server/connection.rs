@@ -4,9 +4,8 @@
 //! Requests that need other nodes run concurrently, unless an earlier request on the same key has yet to take effect.
 //! [`exchange`] writes the replies and handles clients that do not read them.
 //!
-//! A request's path is plain functions, and only steps that wait are futures: awaiting moves a future, which is as
-//! large as its largest step. No `arc_swap` guard is held while waiting, since a thread has eight and further loads
-//! take the slow path.
+//! The request path uses plain functions, and futures only where it must wait, because large futures are costly to move. No
+//! `arc_swap` guard is held across an await: a thread has only eight fast guards, and further loads are slow.
 
 mod credit;
 mod exchange;
@@ -84,7 +83,7 @@ struct Running {
     held: Option<HeldArguments>,
     /// The command's trace, if any, and whether it is exported to a collector.
     trace: Option<(Trace, bool)>,
-    /// Set while `HOTKEYS` measures.
+    /// The command's keys and request size, recorded only while a `HOTKEYS` measurement is active.
     metered: Option<Box<MeteredCalls>>,
 }
 
@@ -116,7 +115,7 @@ struct Connection {
     replies: ReplyBuffer,
     exchange: Exchange,
     turn: PipelineTurn,
-    /// Replies that wait for other nodes, and those after them.
+    /// Pending replies in request order: those that wait for other nodes, and ready ones queued behind them.
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Hashes of the keys of the commands whose replies are pending.
     touched: SmallVec<[u64; 8]>,
@@ -131,9 +130,9 @@ struct Connection {
     /// Set when a blocking command found no data and must block.
     waits: Option<Waiting>,
     last: Option<&'static Spec>,
-    /// Whether a command may have changed the session since it was last published.
+    /// Whether the session may have changed since it was last copied to the client registry.
     altered: bool,
-    /// Whether the limits are those of a client that has logged in.
+    /// Whether the decoder uses the larger request size limits of an authenticated client.
     trusted: bool,
 }
 
@@ -229,8 +228,8 @@ impl Connection {
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };
-            // Commit tickets belong to one node, so the whole batch uses the same one. This is an `Arc`, not an `arc_swap` guard:
-            // a thread has only eight guards, and further loads are slow.
+            // The `Node` can be replaced, and commit tickets are valid only for their own `Node`, so the whole batch uses one
+            // instance. Hold an `Arc`, not an `arc_swap` guard: a thread has only eight fast guards.
             let node = self.server.current.get();
             let ended = match read {
                 Ok(()) if self.must_queue() => Box::pin(self.queue_batch(&node, &mut stream)).await,
@@ -238,7 +237,7 @@ impl Connection {
                 Err(end) => Err(end),
             };
             self.publish();
-            // The ACL user may have changed before this batch's session state was published, so check again.
+            // Recheck the ACL user: a concurrent ACL change may have seen this session's state from before the batch.
             self.refresh();
             match ended.and(if self.session.closing {
                 Err(End::AfterReply)
@@ -432,7 +431,7 @@ impl Connection {
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
         self.is_alone = node.coordinator.view().load().is_alone();
-        // A single node skips key tracking: its commands rarely wait, so those that do may delay the pipeline.
+        // Without peers, commands rarely wait, so skip hashing the keys that would let pipelined commands overlap.
         let keys = spec
             .filter(|_| !self.is_alone)
             .and_then(|spec| touched(spec, &args));
@@ -486,8 +485,7 @@ impl Connection {
         }
     }
 
-    /// Accepts a started command's reply, ready or pending. A command that may touch any key is
-    /// awaited before the next starts.
+    /// Queues a started command's reply, ready or pending. If its keys are unknown, the next command may have to wait for it.
     fn take_started<'a>(
         &'a mut self,
         started: Started,
@@ -512,7 +510,7 @@ impl Connection {
         None
     }
 
-    /// Accepts a ready reply. It is queued if earlier replies are still pending.
+    /// Buffers a finished command's reply, or queues it if earlier replies are still pending.
     fn take_answer(
         &mut self,
         finished: Finished,
@@ -642,7 +640,7 @@ fn is_http(args: &Arguments) -> bool {
     })
 }
 
-/// Whether the command is the prefix `DYNAMO.TRACE`.
+/// Whether the command is `DYNAMO.TRACE`, which runs another command and reports its trace.
 fn explains(spec: Option<&Spec>) -> bool {
     spec.is_some_and(|spec| spec.has(Mark::Traces))
 }

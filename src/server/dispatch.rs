@@ -37,8 +37,8 @@ impl Server {
         }
     }
 
-    /// Checks arity and rights, and starts a request at `node`. `called` comes from
-    /// [`Server::lookup`]. Also returns the command's declaration, unless the request was refused.
+    /// Checks arity and permissions, and starts a request. `called` is the result of the command lookup. Also returns the
+    /// command's declaration, unless the request was refused.
     pub fn start(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -299,7 +299,7 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
     }))
 }
 
-/// Redis answers NOAUTH before it says that a command does not exist or has too few arguments.
+/// Rejects an unknown command or a wrong argument count. As in Redis, an unauthenticated client gets `NOAUTH` instead.
 fn uncallable(session: &Session, error: CommandError) -> Started {
     if session.authenticated {
         done(error.into_reply())

@@ -34,8 +34,7 @@ pub(crate) struct Handover {
     current: CurrentNode,
     settings: Arc<Settings>,
     clients: Arc<Clients>,
-    /// The number of the shutdown notice. It is a timestamp, because client libraries heed each
-    /// number only once.
+    /// The sequence number of the `MOVING` notification. It is a timestamp, because clients ignore numbers that they have seen.
     last_notice: AtomicU64,
     /// Set by `SHUTDOWN NOW`.
     hurried: AtomicBool,
@@ -61,7 +60,7 @@ impl Handover {
         self.hurried.store(true, Ordering::Relaxed);
     }
 
-    /// The `MOVING` notice for a client: its number, the seconds that are left, and the address of another node.
+    /// Builds a client's `MOVING` notification: a sequence number, the seconds until shutdown, and another node's address.
     pub(super) fn notice(&self, session: &Session) -> Option<Reply> {
         let address = self.successor(session)?;
         let address = match session.notices {
@@ -117,7 +116,7 @@ impl Handover {
         }
         node.resign().await;
         self.last_notice.store(now_ms(), Ordering::Relaxed);
-        // Repeat, because some clients reconnect before they process the notification.
+        // Notify repeatedly, because some clients reconnect to this node before they process the notification.
         let notified = async {
             while self
                 .clients
@@ -147,7 +146,7 @@ impl Handover {
         }
     }
 
-    /// Notifies a client that asked for notices. Returns whether it can be expected to leave.
+    /// Asks a client with maintenance notifications enabled to move to another node. Returns whether it is expected to leave.
     fn notify(&self, client: &Client) -> bool {
         let state = client.state.lock();
         let goes = match state.session.mode {

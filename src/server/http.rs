@@ -4,7 +4,7 @@
 
 use httparse::Status::{Complete, Partial};
 
-/// The most bytes that a request's head may have.
+/// The maximum size of the request line and headers, in bytes.
 pub(crate) const MAX_HEAD: usize = 8 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,15 +17,14 @@ pub struct HttpRequest<'a> {
 /// The result of parsing the bytes received so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed<'a> {
-    /// The head of a request.
+    /// The request line and headers are complete.
     Whole(HttpRequest<'a>),
-    /// The head is incomplete.
+    /// More bytes are needed to complete the headers.
     Partial,
-    /// The request is refused, whatever follows.
+    /// The request is rejected with this status, regardless of further input.
     Refused(Status),
 }
 
-/// An HTTP status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
     Ok,
@@ -51,11 +50,11 @@ impl Status {
 
 /// Parses the request line and headers from the bytes received so far.
 pub fn parse(bytes: &[u8]) -> Parsed<'_> {
-    // The empty line does not count towards the limit.
+    // The blank line that ends the headers does not count towards their size limit.
     let head = bytes.get(..MAX_HEAD + 4).unwrap_or(bytes);
     let mut fields = vec![httparse::EMPTY_HEADER; memchr::memchr_iter(b'\n', head).count()];
     let mut request = httparse::Request::new(&mut fields);
-    // No field is used, so a health check with a malformed one is answered.
+    // No header is used, so tolerate malformed headers rather than fail a health check.
     let parsed = httparse::ParserConfig::default()
         .ignore_invalid_headers_in_requests(true)
         .parse_request(&mut request, head);

@@ -154,8 +154,7 @@ fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
     ])
 }
 
-/// The data that `change` would move. Without one: the data that the change in progress or the
-/// staged changes move.
+/// Reports the data that a layout edit would move. If `change` is `None`, uses the running or else the staged layout change.
 fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
     let view = node.coordinator.view().load_full();
     let (members, subjects) = match change {

@@ -32,7 +32,7 @@ or, if the network is trusted, set 'protected-mode no'.";
 /// The ports on which clients are served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientPort {
-    /// The settings `port` and `unixsocket`.
+    /// The default listeners, configured by `port` and `unixsocket`.
     Plain,
     Tls,
     Cluster,
@@ -73,7 +73,7 @@ impl Listener {
 struct Newcomer {
     stream: Stream,
     peer: Option<SocketAddr>,
-    /// The deadline for waiting until another client disconnects.
+    /// The deadline until which this connection may wait for admission when `maxclients` is reached.
     until: Instant,
     /// The permit to wait when `maxclients` is reached.
     place: Option<SemaphorePermit<'static>>,

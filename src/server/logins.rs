@@ -19,8 +19,8 @@ use crate::commands::node::connection::WRONG_PASSWORD;
 use crate::commands::{Call, CommandError, Session};
 use crate::config::Settings;
 
-/// The failed logins per host and user that cause no delay. Each further one adds [`DELAY_STEP`] to all their logins, including
-/// successful ones, since otherwise the delay itself would reveal a wrong password.
+/// The number of failed logins per host and user before throttling starts. Each further failure adds [`DELAY_STEP`] to every
+/// login of that pair, even a successful one, since otherwise the delay would reveal a wrong password.
 const FREE_FAILURES: u32 = 10;
 const DELAY_STEP: Duration = Duration::from_millis(20);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Failed logins, and the connections that have not logged in yet.
 pub(super) struct LoginLimits {
-    /// By host and user: how many failed, and when the last one did.
+    /// The number of failed logins and the time of the latest, keyed by a hash of host and user.
     failures: Mutex<Cache<u128, (u32, Instant)>>,
     /// When a failed login was last logged, and the number of failures since.
     logged: Mutex<(Option<Instant>, u64)>,
@@ -88,7 +88,7 @@ impl LoginLimits {
         }
     }
 
-    /// The connections that have taken longer than `timeout`, and the oldest ones beyond `most`.
+    /// Returns the unauthenticated connections to close: those older than `timeout`, and the oldest if there are over `most`.
     fn overdue(&self, timeout: Option<Duration>, most: usize) -> Vec<u64> {
         let pending = self.pending.lock();
         let surplus = pending.len().saturating_sub(most);
@@ -109,7 +109,7 @@ impl LoginLimits {
     }
 }
 
-/// Logs clients in, and closes the connections that take too long.
+/// Authenticates clients, and closes connections that do not authenticate in time.
 pub(crate) struct Logins {
     settings: Arc<Settings>,
     clients: Arc<Clients>,

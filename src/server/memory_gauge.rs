@@ -15,11 +15,11 @@ pub(super) const GAUGE: MemoryGauge = MemoryGauge {
     taken_by_thread,
 };
 
-/// The assumed maximum growth, in bytes per microsecond. A measurement is cached until half of the free memory could be used up.
+/// The assumed peak allocation rate, in bytes per µs. A memory reading is cached until half of the free memory could be gone.
 const GROWTH: u64 = 4_096;
 /// The minimum and maximum time for which a measurement is cached, in microseconds. Measuring takes about 10 µs.
 const HOLDS: (u64, u64) = (500, 20_000);
-/// The time between two purges, in microseconds. Pages that were purged have to be faulted in again.
+/// The minimum interval between returning free pages to the OS, in microseconds. Reusing such pages costs page faults.
 const PURGE_PAUSE: u64 = 20_000;
 
 static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);

@@ -13,7 +13,7 @@ use crate::env::blocking;
 use crate::memory::{HEADROOM, MemoryShares};
 use crate::node::Node;
 
-/// Bytes that cached rows leave free for each client: idle ones may all wake faster than the cache can shrink.
+/// The memory per client that the row cache leaves free, since idle clients may become active faster than the cache can shrink.
 const WAKING_BYTES: u64 = 3 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -9,7 +9,7 @@
 //! [`users`] stores the ACL users, `logins` authenticates clients, and `access` enforces their permissions. `shared_state`
 //! replicates users, settings and subscriber counts to all nodes. [`follow`] and `migrate` send data to Redis servers.
 //!
-//! [`Server`] consists of parts with private state. Each part receives only the parts that it uses, never the server.
+//! [`Server`] consists of components with private state. Each receives only the components that it uses, never the server.
 //!
 //! This module does not operate on keys; it passes such commands to the coordinator.
 
@@ -134,13 +134,13 @@ pub struct Server {
     shutdown: Arc<Notify>,
     /// Whether the node is still loading its data or joining its cluster.
     starting: AtomicBool,
-    /// Notified when `starting` is cleared.
+    /// Notified when startup has finished.
     opened: Notify,
     link_failures: Arc<readiness::LinkFailures>,
 }
 
 impl Server {
-    /// A server for the current node, which `shutdown` stops.
+    /// Creates a server for the current node. Notifying `shutdown` stops it.
     pub fn new(
         current: CurrentNode,
         settings: Arc<Settings>,

@@ -82,8 +82,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
     }))
 }
 
-/// The fields that a node knows only about itself. For peers they are nil, or derived from
-/// their reports.
+/// Returns the `DYNAMO.NODES` fields that a node knows only about itself. They are nil for peers.
 fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let own = |reply: Reply| if myself { reply } else { Reply::Nil };
     let own_bool = |yes: bool| own(Reply::Bool(yes));

@@ -39,7 +39,7 @@ const MESSAGE_BYTES: usize = 64;
 /// All subscribers of a node.
 pub struct PubSub {
     register: RwLock<Register>,
-    /// Held while a message is queued, so that all subscribers receive messages in the same order.
+    /// Held while a message is added to the inboxes, so that all subscribers receive messages in the same order.
     delivering: Mutex<()>,
     /// Whether this node has `MONITOR` clients. Every command checks it.
     monitored: AtomicBool,
@@ -68,7 +68,7 @@ pub(crate) struct Inbox {
     client: Arc<Client>,
     /// Clients of `sentinel-port` receive no published messages.
     is_sentinel: bool,
-    /// False for a client of `cluster-port`, which monitors each node separately.
+    /// Whether `MONITOR` includes other nodes' commands. False on `cluster-port`, whose clients monitor each node separately.
     is_standalone: bool,
     waiting: Mutex<Waiting>,
     /// Notified when a message arrives.
@@ -155,7 +155,7 @@ impl PubSub {
             .store(!register.monitors.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether a client of any node monitors this one.
+    /// Whether a `MONITOR` client on any node receives this node's commands.
     pub(crate) fn is_monitored(&self) -> bool {
         self.monitored.load(Ordering::Relaxed) || self.subscribers.is_monitored()
     }
@@ -460,8 +460,7 @@ impl Inbox {
         taken
     }
 
-    /// Stops counting the taken messages: they are written, or count towards the connection's
-    /// buffer.
+    /// Stops counting dequeued messages against the Pub/Sub limit, once they are written or in the connection's output buffer.
     pub(crate) fn written(&self) {
         self.waiting.lock().writing = 0;
     }

@@ -1,4 +1,4 @@
-//! Whether commands succeed at this node (`/ready`), whether the next node may be stopped (`redynamo wait`), and why not.
+//! Readiness checks: whether this node can serve commands (`/ready`), and whether a rolling restart may go on (`redynamo wait`).
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ impl LinkFailures {
         *self.joining.lock() = why.map(one_line);
     }
 
-    /// Records why the latest handshake with a member was refused, or that it was not.
+    /// Records why the latest handshake with a member was refused; `None` clears the reason.
     pub(crate) fn set_refusal(&self, member: NodeId, why: Option<&str>) {
         match why {
             Some(why) => self.refusals.lock().insert(member, one_line(why)),
@@ -66,7 +66,7 @@ pub enum Unready {
 }
 
 impl Server {
-    /// Whether commands succeed at this node. That needs neither its own data nor its disk, if it can forward them.
+    /// Checks that this node can serve commands. A node without usable data or disk passes if it can forward them.
     pub fn health(&self) -> Result<(), Unready> {
         let node = self.node();
         self.check_serving(&node, node.coordinator.availability(node.health()))
@@ -89,8 +89,7 @@ impl Server {
         })))
     }
 
-    /// Checks that a rolling restart may continue after this node. Other live nodes matter only while the cluster tolerates no
-    /// failure.
+    /// Checks that a rolling restart may stop the next node. Peers' health is checked only if no further failure is tolerated.
     fn check_restarted(&self, node: &Node, available: Availability) -> Result<(), Unready> {
         self.check_serving(node, available)?;
         check_store(node)?;
@@ -114,7 +113,7 @@ impl Server {
         Ok(())
     }
 
-    /// Describes why any of the `chosen` members cannot take part in quorums.
+    /// Describes the members that match the filter `chosen` and cannot take part in quorums; `None` if there are none.
     fn ailing(&self, node: &Node, chosen: fn(&Standing) -> bool) -> Option<String> {
         let refusals = self.link_failures.refusals.lock();
         let describe = |standing: &Standing| {

@@ -7,11 +7,11 @@ use crate::node::Node;
 /// The possible data loss from removing members, under this node's write quorums.
 #[derive(Default)]
 pub(super) struct RemovalLoss {
-    /// Partitions that lose a write quorum of their copies.
+    /// The number of partitions that lose at least W replicas, and so may lose acknowledged writes.
     pub(super) at_risk: u64,
     /// Partitions that lose all copies in some database.
     pub(super) lost: u64,
-    /// The members that stay and are down. Their copies count as kept.
+    /// The members that are down but not being removed. Their replicas are assumed to survive.
     pub(super) down: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ impl Renames {
     /// Looks up a command or subcommand without checking its arity, and restores the original names in `args`.
     ///
     /// # Errors
-    /// As [`lookup`]. The old name of a renamed command is unknown.
+    /// Fails if the command is unknown. The original name of a renamed command counts as unknown.
     pub(crate) fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         self.translate(args, 0)?;
         let spec = lookup(args)?;
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_be_swapped_one_after_the_other() {
+    fn two_commands_can_swap_names_through_a_temporary_name() {
         let renames = of(&[("get", "x"), ("set", "get"), ("x", "set")])
             .unwrap()
             .unwrap();

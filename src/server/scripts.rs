@@ -1,10 +1,10 @@
 //! Runs a script for a client, as one atomic step over any keys if the cluster supports that.
 //!
-//! Otherwise, a script whose keys are all in one region runs atomically at their coordinator. A script that declares no keys is
-//! routed by the first key that it uses.
+//! If the cluster lacks steps over several regions, a script is still atomic when all its keys are in one region. A script that
+//! declares no keys is routed by the first key that it uses.
 //!
-//! Any other script runs on this node, [command by command](super::command_by_command). An atomic attempt that needs data outside
-//! its scope is discarded without effect, and the script restarts in that mode.
+//! A script that cannot run atomically runs on this node, [command by command](super::command_by_command). If an atomic run needs
+//! keys that it cannot access, its changes are discarded and the script restarts command by command.
 
 use std::sync::Arc;
 
@@ -219,7 +219,7 @@ impl Calling {
             .begin(coordinator.env(), name, given, function.is_some())
     }
 
-    /// The task that runs the script in the region of the key `place`.
+    /// Builds the task that runs the script. `place` is the key by which the task is routed.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
         let mut task = script::task(
@@ -237,7 +237,7 @@ impl Calling {
         task
     }
 
-    /// Starts the script atomically over any keys, at the coordinator of the key `place`.
+    /// Starts the script as an atomic step that may use any keys, at the coordinator of the routing key `place`.
     fn start_step(self, session: &Session, place: Option<Bytes>) -> Started {
         let task = self.task(session, &place.unwrap_or_default());
         let started = self
@@ -248,13 +248,13 @@ impl Calling {
         self.unless_it_wants_more(session, started)
     }
 
-    /// Starts the script in the region of the key `place`.
+    /// Starts the script atomically within one region: the one that contains the routing key `place`.
     fn start_held(self, session: &Session, place: &Bytes) -> Started {
         let started = self.node.coordinator.start(self.task(session, place));
         self.unless_it_wants_more(session, started)
     }
 
-    /// Runs the script again, command by command, if the atomic attempt needed data outside its scope.
+    /// Reruns the script non-atomically, command by command, if the atomic run needed keys that it could not access.
     fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
         match started {
             Started::Done(finished) if wants_more(&finished) => {
@@ -281,7 +281,7 @@ impl Calling {
         }
     }
 
-    /// Moves the keys that the script has read from its result to the tracking table.
+    /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
     fn for_client(&self, session: &Session, mut finished: Finished) -> Finished {
         if lists_reads(session, self.quorum) {
             finished.reply = read_keys::detach(finished.reply, &self.server.tracking, session.id);

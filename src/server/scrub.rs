@@ -32,9 +32,9 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 #[derive(Default)]
 struct State {
     is_wanted: bool,
-    /// The [`totals`] when the last scrub began.
+    /// The cumulative counts of bytes checked and damage found when the last scrub began.
     began: [u64; 2],
-    /// The [`totals`] when the last scrub ended.
+    /// The cumulative counts of bytes checked and damage found when the last scrub ended.
     ended: [u64; 2],
     is_running: bool,
     error: Option<Fault>,
@@ -44,8 +44,8 @@ struct State {
 }
 
 impl State {
-    /// Returns whether a scrub or a first repair is pending. A read that began before a repair reports the old copy again, so a
-    /// value counts as damaged only after a repair has failed.
+    /// Returns whether a scrub is pending, or a value reported as damaged still awaits its first repair attempt. Such a report
+    /// may come from a read of an already replaced copy, so only a failed repair confirms the damage.
     fn is_busy<'a>(&self, mut damaged: impl Iterator<Item = &'a DamagedPart>) -> bool {
         let is_untried = |part: &DamagedPart| {
             matches!(part, DamagedPart::Value(_)) && !self.unrepaired.contains(part)
@@ -73,7 +73,7 @@ impl Scrubs {
         }
     }
 
-    /// Records why a damaged store is not replaced. Returns whether it had no such reason before.
+    /// Records why a damaged store cannot be replaced yet. Returns true if no reason was recorded before.
     pub(crate) fn set_kept(&self, kept: Option<StoreKept>) -> bool {
         std::mem::replace(&mut self.state.lock().kept, kept).is_none()
     }
@@ -149,7 +149,7 @@ impl Scrubs {
         flush_wal(node).await;
         self.check_files(node).await?;
         if node.replica().damage().first_file().is_some() {
-            // Skip the check of large values: they are located through the damaged tables, and are replaced with them.
+            // A table file is damaged. Skip the large values: finding them needs the tables, and a new store replaces both.
             return Ok(());
         }
         for region in node.replica().regions().collect::<Vec<_>>() {
@@ -258,7 +258,7 @@ fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
         .collect()
 }
 
-/// The rows of the write-ahead log are in memory too. Writing them into tables repairs any damage to it, even on a sole owner.
+/// Flushes the memtables to tables. This makes any damaged write-ahead log obsolete, without needing another replica.
 async fn flush_wal(node: &Node) {
     if !node.replica().intake().takes(Intake::All) {
         return;

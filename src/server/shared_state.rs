@@ -62,7 +62,7 @@ impl SharedState {
         }
     }
 
-    /// Reads what this node has stored. Call it before [`super::Server::switch_to`], which hands the settings to the node.
+    /// Loads the stored users and settings. Call it before [`super::Server::switch_to`], which applies the settings to the node.
     pub(crate) fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
         self.cluster_settings.read_settings(store)?;
         self.accounts.read_users(store)

@@ -23,12 +23,12 @@ use crate::resp::Reply;
 
 /// The number of recent slot maps that are kept. A client with an older map gets a `MOVED` instead of a notification.
 const KEPT: usize = 16;
-/// The time window in which all nodes give the same slot change the same notification number.
+/// Nodes that see the same slot change within one window of this length give its notification the same sequence number.
 const SAME_MS: u64 = 10_000;
-/// How often to fetch the current node again, which may have been replaced.
+/// How often the slot watcher checks whether the `Node` was replaced after a store failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the assignment of slots to nodes.
+/// Tracks changes of the slot map, in order to notify cluster clients.
 pub(super) struct Slots {
     current: CurrentNode,
     clients: Arc<Clients>,

@@ -129,7 +129,6 @@ pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<Memo
     )
 }
 
-/// A server with the default settings.
 pub(crate) fn server() -> Arc<Server> {
     server_and_store("").0
 }

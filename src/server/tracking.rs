@@ -1,5 +1,5 @@
-//! The server's side of [client-side caching](crate::replication::tracking): it enters clients and their reads in the table, and
-//! queues invalidations at their connections.
+//! The server's side of [client-side caching](crate::replication::tracking): registers clients and the keys that they read, and
+//! queues invalidations for their connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ pub struct Mailbox {
 struct Mail {
     own: InvalidationQueue,
     redirected: InvalidationQueue,
-    /// The id of the closed connection that an invalidation was meant for.
+    /// The id of the `CLIENT TRACKING REDIRECT` target, if it closed and an invalidation could not be delivered.
     broken_redirect: Option<u64>,
 }
 
@@ -78,8 +78,8 @@ impl Mailbox {
     }
 }
 
-/// Returns whether a script must also return the keys that it reads, for client tracking. A quorum report wraps the reply, and
-/// would hide them.
+/// Returns whether a script's result must list the keys that it read, for `CLIENT TRACKING`. False if the client requested quorum
+/// details, because they wrap the reply and would hide the list.
 pub(super) fn lists_reads(session: &Session, quorum: Quorum) -> bool {
     let tracking = session.tracking.as_ref();
     tracking.is_some_and(|it| it.remembers() && it.is_supported && !quorum.report)
@@ -135,7 +135,7 @@ impl Server {
         }
     }
 
-    /// Notes a tracking client's command before it starts.
+    /// Registers a command's keys for `CLIENT TRACKING` before the command starts.
     #[cold]
     pub(super) fn track(&self, node: &Arc<Node>, session: &Session, call: &Call, quorum: Quorum) {
         let (table, id, flags) = (&self.tracking, session.id, call.spec.flags);

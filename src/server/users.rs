@@ -41,7 +41,7 @@ use crate::replication::{Finished, Started};
 use crate::resp::Reply;
 use crate::storage::{Change, Durability, Space, Store, StoreError, Ticket};
 
-/// Keys in [`Space::Node`]: the range of the records, the digests of the declared users, and that of `requirepass`.
+/// Keys in [`Space::Node`]: the key range of ACL user records, and the digests of the configured users and of `requirepass`.
 const RECORDS: (&[u8], &[u8]) = (b"user:", b"user;");
 const DECLARED: &[u8] = b"declared-users";
 const DECLARED_PASSWORD: &[u8] = b"declared-password";
@@ -146,8 +146,8 @@ impl Accounts {
         })
     }
 
-    /// Closes the connections whose user was deleted or lost a subscribed channel. The client `but`, which made the change, gets
-    /// its reply first.
+    /// Closes the connections whose ACL user was deleted or lost access to a subscribed channel. `but` exempts the client that
+    /// made the change, so that it receives its reply first.
     pub(super) fn enforce(&self, but: Option<u64>) {
         self.users_changed.send_replace(());
         for client in self.clients.all() {
@@ -208,7 +208,7 @@ impl Accounts {
         Ok(())
     }
 
-    /// Submits the records that changed, or `all`, to the store.
+    /// Writes the changed ACL user records to the store, or every record if `all` is set.
     pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
         let node = self.current.get();
         let submit = |records: Vec<&UserRecord>| {
@@ -247,7 +247,7 @@ impl Accounts {
     }
 
     pub(super) async fn spread_users(&self) -> Result<(), StoreError> {
-        // If a concurrent call is already sending this command's records, the lock waits for their delivery.
+        // A concurrent call may already be sending this command's user changes; taking the lock waits until it has finished.
         let _turn = self.spreading.lock().await;
         let records = self.users.take_unsent();
         let stored = self.store_users(false);
@@ -268,7 +268,7 @@ impl Accounts {
         let Ok(Ok(Response::Users { records, digest })) = timeout(time_limit, call).await else {
             return None;
         };
-        // A store that has failed gets all records when it is opened again.
+        // Ignore a store failure: all user records are written again when the store is reopened.
         let _ = self.merge_users(&records);
         Some(digest)
     }
@@ -309,7 +309,7 @@ impl Accounts {
             .map_err(damaged)?;
         let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
-            // A rule that grants fewer channels only because `acl-pubsub-default` is unset does not count as edited.
+            // A user does not count as edited if it only lost channel access because `acl-pubsub-default` is unset.
             let as_before = self.settings.user_with_all_channels(name);
             let as_before = as_before.filter(|user| noted.get(name) == Some(&digest(user)));
             noted.insert(name.clone(), digest(as_before.unwrap_or(user)));
@@ -329,8 +329,8 @@ impl Accounts {
                 );
             }
         }
-        // Missing users are kept: a forgotten flag or an empty mount looks like a removed line, and removing `default` would
-        // disable authentication on all nodes.
+        // Keep users that have disappeared from the configuration files. The cause may be a forgotten flag or an empty mount, and
+        // removing `default` would disable authentication on all nodes.
         let absent = noted.keys().filter(|name| !declared.contains_key(*name));
         for name in absent.filter(|name| self.users.get(name).is_some()) {
             let name = name.escape_ascii();
@@ -352,7 +352,7 @@ impl Accounts {
                 "This node had a requirepass at an earlier start and has none now: its clients need no password"
             );
         }
-        // Keep the digests of missing users, so that their reappearance does not count as an edit and revert later changes.
+        // Keep the digests of users absent from the files, or their return would count as an edit and revert later ACL changes.
         self.note(DECLARED, write_digests(&noted));
         if password.is_some() || password_before.is_none() {
             self.note_declared_password();
@@ -375,7 +375,7 @@ impl Accounts {
         );
     }
 
-    /// Stores a digest after the user records, so that an edit never counts as applied if its records are lost.
+    /// Stores a configuration digest after the user records, so that a crash cannot mark a file edit as applied yet lose it.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
         let submit = |_| {
             self.current

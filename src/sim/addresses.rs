@@ -36,9 +36,9 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// The machines' addresses and the connections between them.
 #[derive(Default)]
 pub(super) struct Addresses {
-    /// The ports that differ from [`first_port`], by machine.
+    /// The current port of each machine whose address has changed, by machine index.
     ports: BTreeMap<usize, u16>,
-    /// The `join` list of all nodes.
+    /// The seed addresses in every node's `join` setting.
     join: Vec<String>,
     /// For each dialling node: a map from the intended peer to the node that it actually connected to.
     links: BTreeMap<NodeId, BTreeMap<NodeId, NodeId>>,

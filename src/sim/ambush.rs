@@ -40,8 +40,8 @@ impl Source {
         }
     }
 
-    /// Isolates some owners while at most W others acknowledge writes. Then isolates those others, except one, which crashes with
-    /// any permitted data loss and joins the stale owners.
+    /// Tries to lose acknowledged writes: isolates some owners while at most a write quorum of others takes writes. Then isolates
+    /// the up-to-date owners, except one, which crashes, may lose data, and rejoins the stale owners.
     async fn relay(&mut self, mut owners: Vec<usize>) {
         let write = self.world.config.write_quorum();
         let enough = self.rng.chance(0.7);
@@ -55,7 +55,7 @@ impl Source {
         }
         let ignorant = owners.split_off(know.min(owners.len().saturating_sub(1)).max(1));
         let sick = self.world.config.faults.sick_disks && self.rng.chance(0.5);
-        // Break the last owner's disk, since the coordinator must remain able to write.
+        // For a disk failure pick the last owner, since the first one coordinates and must remain able to write.
         let last = if sick {
             owners.len() as u64 - 1
         } else {
@@ -91,7 +91,7 @@ impl Source {
             db: Db(u8::from(self.rng.chance(0.3))),
             partition,
         };
-        // The first owner coordinates, and so is among those that have the writes.
+        // The first owner coordinates, so it must be in the group that keeps receiving writes.
         let mut owners = self.world.owners_of(region);
         let (_, _, write) = self.world.config.quorums_of(region.db);
         let ignorant = owners.split_off(
@@ -107,7 +107,7 @@ impl Source {
             .filter(|at| !owners.contains(at))
             .collect::<Vec<_>>();
         self.world.count("ambush of those who hand over");
-        // The other nodes reach both groups, so the layout change can proceed.
+        // Cut only the links between up-to-date and stale owners, so the layout change can proceed through other nodes.
         let before = self.cut(self.ways_between(&owners, &ignorant));
         self.pause(200, 1_200).await;
         let former = self.seen_by(&strangers, region);
@@ -167,8 +167,8 @@ impl Source {
         ways.get(at).copied().unwrap_or(Crash::Kill)
     }
 
-    /// Disconnects the first owner from another, so that both coordinate, each for some of the non-owners. The remaining owners
-    /// reach all nodes and restart meanwhile.
+    /// Provokes two coordinators: cuts the link between the first owner and another, and divides the non-owners between the two
+    /// sides. The remaining owners reach both sides, and restart meanwhile.
     async fn bridge(&mut self, mut owners: Vec<usize>) {
         if owners.len() < 2 {
             return;

@@ -13,7 +13,7 @@ struct Collected {
     failed: Vec<Violation>,
     /// How many entries of `failed` have already been returned by `take`.
     taken: usize,
-    /// A bug is planted, so failures are expected.
+    /// The run contains a deliberate bug, so assertion failures are expected.
     is_planted: bool,
 }
 
@@ -24,7 +24,7 @@ thread_local! {
 /// Runs a simulation with all assertions on.
 ///
 /// # Panics
-/// If an assertion failed that no [`Report`](super::Report) names, unless a bug was planted.
+/// If an assertion failed and was not included in a [`Report`](super::Report), unless the run has a deliberate bug.
 pub fn watch<T>(simulation: impl FnOnce() -> T) -> T {
     COLLECTED.take();
     invariant::start_checking();
@@ -47,7 +47,7 @@ pub fn take() -> Vec<String> {
     })
 }
 
-/// Notes that a bug is planted in this simulation.
+/// Records that this simulation contains a deliberate bug, so assertion failures are expected.
 pub(super) fn note_planted() {
     COLLECTED.with_borrow_mut(|all| all.is_planted = true);
 }

@@ -152,7 +152,7 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
                 node.me
             ));
         }
-        // A partition that the founding node has always coordinated has no term until a node claims one.
+        // Skip a partition without a term: the node that created the cluster coordinates without one until a node claims one.
         if nodes
             .iter()
             .all(|node| node.replica().terms().latest(partition) == Term::NONE)

@@ -183,8 +183,8 @@ impl SimClient {
         tried.find(|at| self.world.serves(*at)).unwrap_or(first)
     }
 
-    /// Returns whether this client must avoid node `at`. With R = 1, a node that was removed while isolated serves stale reads,
-    /// which is a documented limit. Clients whose reads are not checked keep using it.
+    /// Returns whether this client must avoid node `at`. With a read quorum of 1, a node that was removed while isolated serves
+    /// stale reads, which is a documented limit. Only clients whose reads are checked for staleness avoid such a node.
     fn may_read_stale(&self, at: usize) -> bool {
         let config = &self.world.config;
         config.options.read_quorum == 1
@@ -280,7 +280,7 @@ pub async fn ask(world: &World, at: usize, db: Db, args: &[&[u8]]) -> ClientResu
     .await
 }
 
-/// Sends a command to a node as one of its connections.
+/// Sends a command to node `at` with the connection state `asking`: database, quorum and last write.
 pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]) -> ClientResult {
     if world.plant() == Some(Plant::StandInCountsAsOwner) {
         asking.quorum.strict = Some(false);
@@ -364,7 +364,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
 /// Asserts that the reply text and the outcome field agree, since clients and 0.2.0 nodes retry based on the text and other nodes
 /// on the field. These clients run no scripts, whose error texts are arbitrary.
 fn check_agreement(field: CommandOutcome, reply: &Reply) {
-    // A command may succeed and then run out of memory for its reply.
+    // Treat these outcomes as equal: a command may succeed and then run out of memory for its reply.
     let steering = |outcome| match outcome {
         CommandOutcome::Done | CommandOutcome::NotDone(Obstacle::Rejected | Obstacle::NoMemory) => {
             None

@@ -20,15 +20,15 @@ pub struct SimConfig {
     pub nodes: usize,
     /// The configured replication factor, 1 to 5. The effective value is at most `nodes`.
     pub replicas: u8,
-    /// Nodes send no batches and hold no read leases.
+    /// Disables batched replication and read leases.
     pub unbatched: bool,
     /// Disables the atomic step protocol, as in a cluster with a 0.2.0 node.
     pub unfenced: bool,
-    /// The first owner of each partition coordinates it.
+    /// Enables `spread-coordinators`, so that each partition is coordinated by its own first owner.
     pub spread: bool,
     /// Monotonic clock drift in parts per million. A third of the nodes run fast by this much, and a third slow.
     pub drift: i64,
-    /// Overrides N, R and W for the second database.
+    /// Overrides the replication factor and the read and write quorums for database 1.
     pub second: Option<Second>,
     /// The number of zones, assigned to nodes round-robin; 0 for none.
     pub zones: usize,
@@ -68,10 +68,10 @@ pub struct SimConfig {
     pub operators: Operators,
 }
 
-/// N, R and W of the second database.
+/// The replication factor and the read and write quorums of database 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Second {
-    /// At most the number of nodes.
+    /// The replication factor, at most the number of nodes.
     pub replicas: u8,
     pub read: u8,
     pub write: u8,
@@ -88,7 +88,7 @@ pub struct Faults {
     pub(crate) power_cuts: bool,
     /// A node may come back with an empty disk.
     pub wipes: bool,
-    /// A node may restart from an older disk image, with either the old or the current `MARK` file.
+    /// A node may restart from an older disk image, with or without rolling back the `MARK` file that detects data loss.
     pub(crate) rollbacks: bool,
     /// Now and then all nodes crash at once.
     pub blackouts: bool,
@@ -210,8 +210,8 @@ impl SimConfig {
         .with_moves(rng)
     }
 
-    /// Gives the second database its own N in some runs, without advancing `rng`. Its quorums overlap exactly when those of the
-    /// first database do, so the same guarantees apply to both.
+    /// Gives database 1 its own replication factor in some runs, without advancing `rng`. Its quorums overlap exactly when those
+    /// of database 0 do, so the same guarantees apply to both.
     fn with_second(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x2db1);
         if !rng.chance(0.25) {
@@ -244,7 +244,7 @@ impl SimConfig {
         }
     }
 
-    /// Returns whether these quorums overlap in the same cases as those of the first database.
+    /// Returns whether the given quorums agree with those of database 0 on both R + W > N and W > N/2.
     fn suits(
         &self,
         Second {
@@ -282,7 +282,7 @@ impl SimConfig {
     fn with_large_values(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0xb10b);
         if rng.chance(0.3) {
-            // Use higher thresholds with preloaded collections, which would otherwise need too many parts.
+            // Raise the large-value thresholds with preloaded collections, which would otherwise be sent in too many pieces.
             let scale = if self.old.is_empty() { 1 } else { 64 };
             self.text_sizes = TextSizes {
                 edited: 20,
@@ -488,7 +488,7 @@ impl SimConfig {
         } = &self.faults;
         let sources = crashes + cuts + pauses + ambushes;
         let weather = &self.faults.weather;
-        // Even a healthy disk can take 100 ms, and only half of the timeout is available for replies from peers.
+        // A short peer timeout counts as a fault: a healthy disk can take 100 ms, and peers get half of the timeout to reply.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
         patient
             && sources == 0
@@ -574,8 +574,8 @@ fn sometimes(rng: &mut Rng, most: f64) -> f64 {
     }
 }
 
-/// Generates node options. `strict` configures strict quorums for the flushed database, since a flush uses only the database's
-/// setting.
+/// Generates random node options. `strict` makes database 1, which clients flush, use strict quorums: `FLUSHDB` ignores the
+/// client's own quorum setting.
 fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> NodeOptions {
     NodeOptions {
         databases: 2,

@@ -25,7 +25,7 @@ use crate::storage::{
 /// The number of snapshots that a disk keeps for rollbacks.
 const REMEMBERED: usize = 4;
 
-/// The limit on rows read in one simulated instant: a multiple of the rows ever written, plus a constant.
+/// Detects quadratic scans: the rows read in one simulated instant may not exceed `.0` × the rows ever written + `.1`.
 const READ_AT_ONCE: (u64, u64) = (20, 10_000);
 
 /// Counts rows read and written. Computation takes no simulated time, so only these counts reveal superlinear work.
@@ -42,12 +42,12 @@ pub(crate) struct SimDisk {
     oracle: Arc<Mutex<Oracle>>,
     rng: Mutex<Rng>,
     plant: Option<Plant>,
-    /// The outdated `MARK` file that the disk returns when that bug is planted.
+    /// The first contents of the `MARK` file, which a deliberately injected bug returns instead of the current ones.
     first_mark: Mutex<Option<Bytes>>,
-    /// Snapshots, oldest first. The flag is whether the snapshot's `MARK` file states that a power cut loses nothing.
+    /// Disk snapshots, oldest first, each with whether the node had declared that it syncs every acknowledged write.
     past: Mutex<VecDeque<(DiskImage, bool)>>,
     broken: AtomicBool,
-    /// The rows were rolled back but the `MARK` file was not.
+    /// The rows were rolled back to a snapshot, but the `MARK` file, by which a node detects data loss, was not.
     torn: AtomicBool,
     wear: Mutex<Wear>,
 }
@@ -73,7 +73,7 @@ impl SimDisk {
             .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
     }
 
-    /// Saves a snapshot for rollbacks. `promises_synced` is whether the `MARK` file states that a power cut loses nothing.
+    /// Saves a snapshot for rollbacks. `promises_synced` is whether the node declared that it syncs every acknowledged write.
     pub(crate) fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
@@ -82,9 +82,9 @@ impl SimDisk {
         }
     }
 
-    /// Restores a random snapshot, including its `MARK` file if `with_mark`. Returns false if there is no snapshot. If the
-    /// resulting `MARK` states that all rows are synced (`promises_synced` for the current one), the fingerprint changes, as for
-    /// files copied to another directory. A bit-for-bit or in-place restore would be undetectable.
+    /// Restores a random disk snapshot; returns false if there is none. `with_mark` also restores the `MARK` file, by which a
+    /// node detects data loss. If the resulting file declares all writes synced (`promises_synced` says so for the current file),
+    /// the node could not detect an in-place restore, so the disk's fingerprint is changed as if its files had been copied.
     pub(crate) fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {

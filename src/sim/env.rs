@@ -55,7 +55,7 @@ impl WallClock {
     }
 }
 
-/// How a node's uptime clock runs.
+/// The drift and pause behaviour of a node's simulated monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
     /// How much too fast the clock runs, in parts per million.

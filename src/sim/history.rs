@@ -11,7 +11,6 @@ use crate::causality::Dot;
 /// The outcome of a command as its client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command succeeded.
     Done,
     /// The command was refused and will never take effect.
     NotDone,
@@ -33,13 +32,13 @@ pub enum Deed {
     /// A conditional write whose condition failed. The value may have been visible briefly, until a concurrent write by another
     /// coordinator was discovered.
     Try(Bytes),
-    /// Deleted exactly these values.
+    /// The command deleted exactly these sibling values.
     Remove(BTreeSet<Bytes>),
-    /// Deleted or flushed all versions that the coordinator held.
+    /// The command deleted all versions of the key that the coordinator held, or flushed its database.
     Delete,
     /// Added a unique member to a collection.
     Join(Bytes),
-    /// Removed exactly these members.
+    /// The command removed exactly these members from a collection.
     Leave(BTreeSet<Bytes>),
     /// Received these stream entries as a consumer.
     Deliver(BTreeSet<Bytes>),
@@ -47,7 +46,7 @@ pub enum Deed {
     Acknowledge(Bytes),
     /// Appended a unique token to a string.
     Append(Bytes),
-    /// Added to a counter.
+    /// The command added this amount to a counter.
     Add(i64),
     /// Incremented a counter by 1 and received this result.
     Number(i64),
@@ -57,7 +56,7 @@ pub enum Deed {
     Move,
     /// Copied the value to another key, overwriting that key.
     Copy,
-    /// Read all siblings.
+    /// The command read these sibling values.
     Read(BTreeSet<Bytes>),
     /// Read the one value that `GET` selects among the siblings.
     Get(Option<Bytes>),
@@ -66,7 +65,6 @@ pub enum Deed {
 /// A command on one key.
 #[derive(Debug, Clone)]
 pub struct Op {
-    /// The client that sent the command.
     pub client: usize,
     /// The logical time at which the command was sent.
     pub began: u64,
@@ -130,7 +128,6 @@ impl History {
         self.moments
     }
 
-    /// Records an operation.
     pub fn note(&mut self, key: &SimKey, op: Op) {
         self.ops.entry(key.clone()).or_default().push(op);
     }
@@ -257,7 +254,7 @@ pub(crate) fn check_plain(
     Ok(())
 }
 
-/// Whether `by` may have replaced what `op` wrote.
+/// Returns whether command `by` may have overwritten or deleted the value that `op` wrote.
 fn may_replace(by: &Op, op: &Op, oracle: &Oracle) -> bool {
     if !by.happened() || by.was_over(op.began) {
         return false;
@@ -403,7 +400,7 @@ pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
                 least += if certain { by } else { by.min(0) };
                 most += if certain { by } else { by.max(0) };
             }
-            // Concurrent deletions may return the same increments, so only the lower bound decreases.
+            // Concurrent `GETDEL`s may return the same increments, so lower only the counter's minimum expected value.
             Deed::Take(Some(taken)) => least -= taken,
             Deed::Take(None) if !certain => return Ok(()),
             _ => {}

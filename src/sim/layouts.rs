@@ -18,13 +18,12 @@ use crate::node::{LayoutRequest, Node, Reception};
 /// The layout changes that simulated operators may make in a run.
 #[derive(Debug, Clone, Default)]
 pub struct Operators {
-    /// How many operators there are.
     pub count: usize,
-    /// Machines that may join.
+    /// The number of spare machines that may join the cluster.
     pub spares: usize,
-    /// Other values that N may take.
+    /// The replication factors that operators may switch the cluster to.
     pub replicas: Vec<u8>,
-    /// Other values that the second database's own N may take.
+    /// The replication factors that operators may switch database 1 to.
     pub second: Vec<u8>,
 }
 
@@ -140,7 +139,7 @@ impl World {
                 .filter(|node| node.layout.is_leaving())
                 .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
-            // If all remaining members have weight 0, their staged weights must be committed too.
+            // If the departures alone would leave only members of weight 0, commit all staged layout changes.
             let commit = |node: &Arc<Node>| {
                 drop(
                     node.layout
@@ -205,7 +204,7 @@ impl World {
             .iter()
             .map(|member| member.id)
             .filter(|id| !is_there(id));
-        // A node that failed before it entered the layout must be removed too.
+        // Permanently failed nodes must be removed from the member list, even if they never entered the layout.
         let broken = (0..self.len())
             .filter(|at| self.part(*at) == MachineRole::Gone)
             .map(|at| self.id(at))
@@ -368,7 +367,7 @@ impl Source {
         let at = self.node();
         let received = self.world.node(at).is_some_and(|(node, _)| {
             let received = node.layout.stage_edit(edit, true).is_ok();
-            // Otherwise commit any changes that were left staged during an earlier layout change.
+            // If the request is refused, commit any changes that were left staged during an earlier layout change.
             received || node.layout.commit(&[]).is_ok()
         });
         if received {

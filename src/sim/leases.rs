@@ -1,4 +1,4 @@
-//! The safety check for read leases, and the background task of a planted lease bug.
+//! The safety check for read leases, and a deliberate lease bug that tests the simulator.
 //!
 //! A client notices an invalid lease only if it happens to read the affected key at the affected node in time, so the check
 //! inspects all nodes directly.

@@ -54,7 +54,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     oracle.lock().sees_delta(at_ms, actor, &delta, is_repair);
 }
 
-/// Removes the base version from each patch in a delta, for a planted bug.
+/// Injects a deliberate bug: removes from each patch in a delta the reference to the version that it applies to.
 pub(super) fn forget_bases(delta: &mut Delta) {
     for (.., text) in delta.texts() {
         if let Some(patch) = text.patch().cloned() {

@@ -32,8 +32,7 @@ struct Known {
 }
 
 impl World {
-    /// Whether node `at` may lose its data now. If so the loss is recorded, and must happen at
-    /// once.
+    /// Returns whether replication can tolerate a data loss on node `at`. If so, records the loss; the caller injects it at once.
     pub fn forgets(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -68,7 +67,7 @@ impl World {
         least.min().unwrap_or_default()
     }
 
-    /// Records that a running node loses all its data. Returns false if its state cannot be captured at present.
+    /// Records that node `at` loses all its data. Returns false, recording nothing, if it is down or has uncommitted writes.
     pub(super) fn takes_along(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -82,7 +81,7 @@ impl World {
         if self.losses.lock().0.is_empty() {
             return;
         }
-        // The state of a node that is down or in the middle of a write cannot be captured.
+        // Postpone the check if any node is down or has uncommitted writes, since its versions cannot be listed.
         let all: Option<Vec<Knowledge>> = self
             .members()
             .into_iter()
@@ -90,7 +89,7 @@ impl World {
             .collect();
         let Some(all) = all else { return };
         let need = |db| self.config.quorums_of(db).2;
-        // A removed node that is still running goes on acknowledging writes.
+        // A removed node counts as an open data loss until it stops, because it still acknowledges writes.
         let stays = |at: usize| {
             !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().votes)
         };

@@ -4,8 +4,8 @@
 //! replays need it. No server code refers to it.
 //!
 //! ```text
-//! run(seed) ─▶ Config::draw ─▶ World: Net (real frames) · SimEnv (clock, chance, tasks) · Disk (unsynced tails)
-//!                  chaos: Clients ∥ Nemesis      calm: heal all      checks: History, Oracle, World
+//! run(seed) ─▶ SimConfig::draw ─▶ World: Net (messages) · SimEnv (clock, randomness, tasks) · SimDisk (unsynced writes)
+//! phases:      clients and faults run concurrently ─▶ all faults end ─▶ the history and the replicas are checked
 //! ```
 //!
 //! The simulator uses tokio's paused clock, which advances only when all tasks are idle. All randomness comes from the seed and

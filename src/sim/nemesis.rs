@@ -314,12 +314,12 @@ impl Source {
         self.rng.below(self.world.len() as u64) as usize
     }
 
-    /// Returns the id under which this injector's latest fault cuts links.
+    /// Returns a unique id for this injector's latest fault, which labels the network links that the fault cuts.
     pub(super) fn name(&self) -> u64 {
         (u64::from(self.number) << 16) + u64::from(self.faults)
     }
 
-    /// Numbers the next fault, and returns false if the replay omits it.
+    /// Assigns the next fault its sequence number. Returns false if this run omits that fault to minimize a failing seed.
     pub(super) fn acts(&mut self) -> bool {
         self.faults += 1;
         self.world.admits((self.number, self.faults))

@@ -56,9 +56,8 @@ pub type Interceptor = Arc<
         + Sync,
 >;
 
-/// The simulated network between all nodes.
 pub struct Net {
-    /// The observer of all deltas and batches.
+    /// Records every version that nodes send or store, for the consistency checks.
     pub oracle: Arc<Mutex<Oracle>>,
     pub(super) addresses: Mutex<Addresses>,
     /// Intercepts every call, if a test sets it.
@@ -100,7 +99,7 @@ struct Host {
 struct Link {
     /// The latest scheduled arrival. Later messages arrive no earlier, which preserves order.
     last: Option<Instant>,
-    /// The active cuts of this link, by id. The highest id takes effect.
+    /// The faults that currently block this link, by id. The one with the highest id takes effect.
     cuts: BTreeMap<u64, Cut>,
     stalled: Vec<Event>,
 }
@@ -108,7 +107,7 @@ struct Link {
 struct Call {
     from: NodeIncarnation,
     to: NodeIncarnation,
-    /// The request, kept only when a bug is planted.
+    /// The request, kept only in runs with a deliberate bug, which needs it to alter the response.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
 }
@@ -324,7 +323,7 @@ impl Net {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Answered> {
-        // A real node has no link to itself either.
+        // Fail if there is no link to the target. As in production, a node has no link to itself.
         let Some(to) = self
             .addresses
             .lock()

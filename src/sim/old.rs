@@ -21,7 +21,7 @@ use crate::resp::Reply;
 
 /// The maximum number of attempts for each preload command.
 const TRIES: u32 = 100;
-/// Members that one command adds.
+/// The number of members that each command adds when a collection is preloaded.
 const AT_ONCE: u64 = 500;
 
 /// Picks random initial sizes for the preloaded collections.
@@ -93,7 +93,7 @@ pub(crate) fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), 
 }
 
 impl SimClient {
-    /// Decides at random whether the next command uses the long-lived data.
+    /// Decides at random whether the next command targets the rarely changed keys, such as preloaded collections.
     pub(super) fn likes_old(&mut self) -> bool {
         !self.world.config.old.is_empty() && self.rng.chance(0.25)
     }
@@ -126,7 +126,7 @@ impl SimClient {
         self.send(Db(0), words, &key, stays).await;
     }
 
-    /// Makes a small change to the long-lived data.
+    /// Adds or removes a member of a preloaded collection, or writes a string and extends its TTL.
     pub(super) async fn on_old(&mut self) {
         if self.rng.chance(0.3) {
             return self.prolong().await;

@@ -23,7 +23,7 @@ pub struct Oracle {
     partitions: Partitions,
     /// A hash of the content of each version, to check that no dot is ever reused.
     versions: BTreeMap<(Region, Dot), u64>,
-    /// For each written value, by its dot: the versions that it replaced according to its first delta.
+    /// For each version, by its dot: the versions that it replaced, according to the first delta that carried it.
     replaced: BTreeMap<(Region, Dot), FanOut>,
     /// The dots under which each value was seen. Values are unique, but a re-evaluated command writes its value twice.
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
@@ -43,7 +43,8 @@ pub struct Oracle {
 struct FanOut {
     replaced: Vec<Dot>,
     at_ms: u64,
-    /// Several peers were sent the delta at once, so it came from the write itself. A repair may list fewer replaced versions.
+    /// Whether `replaced` is known to be complete: the delta went to several peers at once, so it came from the original write
+    /// and not from a repair.
     certain: bool,
 }
 
@@ -173,7 +174,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records a batch written to a disk. Paged values are included only if `store`, which holds the batch, is given.
+    /// Records the versions in a batch written to a disk. Large values stored in pages are read from `store`, or skipped without
+    /// it.
     pub(crate) fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };

@@ -42,135 +42,136 @@ macro_rules! plants {
 }
 
 plants! {
-    /// A delta omits the versions that it replaced.
+    /// Planted bug: a delta omits the versions that it replaced.
     SupersededForgotten,
-    /// A delta is acknowledged and not applied.
+    /// Planted bug: a delta is acknowledged and not applied.
     AcknowledgedUnapplied,
-    /// A write to a peer that does not reply counts as acknowledged.
+    /// Planted bug: a write to a peer that does not reply counts as acknowledged.
     SilenceIsConsent,
-    /// A write that a peer refuses counts as acknowledged.
+    /// Planted bug: a write that a peer refuses counts as acknowledged.
     RefusalIsConsent,
-    /// One peer's acknowledgement counts for two.
+    /// Planted bug: one peer's acknowledgement counts for two.
     CountedTwice,
-    /// A stand-in counts towards a quorum although the client requested a strict one.
+    /// Planted bug: a stand-in counts towards a quorum although the client requested a strict one.
     StandInCountsAsOwner,
-    /// A forwarded command runs twice.
+    /// Planted bug: a forwarded command runs twice.
     ForwardedTwice,
-    /// A forwarded command with an unknown outcome is reported as unsent, so it is retried.
+    /// Planted bug: a forwarded command with an unknown outcome is reported as unsent, so it is retried.
     RetriedBlindly,
-    /// A deposed coordinator receives success instead of a rejection.
+    /// Planted bug: a deposed coordinator receives success instead of a rejection.
     DeposedNotReceived,
-    /// A conditional write that conflicts with an unseen version is reported as successful.
+    /// Planted bug: a conditional write that conflicts with an unseen version is reported as successful.
     ConflictNotReceived,
-    /// Every claim of a coordinator term is granted.
+    /// Planted bug: every claim of a coordinator term is granted.
     ClaimsGrantedBlindly,
-    /// Coordinator terms are not persisted across restarts.
+    /// Planted bug: coordinator terms are not persisted across restarts.
     TermsForgotten,
-    /// A replica always replies to a read that it has no newer versions.
+    /// Planted bug: a replica always replies to a read that it has no newer versions.
     RowsUnasked,
-    /// A replica's reply to a read omits deletions.
+    /// Planted bug: a replica's reply to a read omits deletions.
     RowsWithoutDeletions,
-    /// Read repair keeps the latest version and drops its siblings.
+    /// Planted bug: read repair keeps the latest version and drops its siblings.
     RepairByTime,
-    /// Anti-entropy merges the peer's clock before it has fetched the rows.
+    /// Planted bug: anti-entropy merges the peer's clock before it has fetched the rows.
     ClockBeforeRows,
-    /// Anti-entropy uses a peer's clock that is newer than the compared Merkle trees.
+    /// Planted bug: anti-entropy merges a peer's clock that is newer than the compared Merkle trees.
     ClockAfterTrees,
-    /// Anti-entropy ignores the peer's clock, so the peer's deletions do not propagate.
+    /// Planted bug: anti-entropy ignores the peer's clock, so the peer's deletions do not propagate.
     SyncIgnoresDeletions,
-    /// Merkle trees always compare as equal.
+    /// Planted bug: Merkle trees always compare as equal.
     TreesAlwaysEqual,
-    /// Anti-entropy receives rows that are older than the clock that it started with.
+    /// Planted bug: rows received in anti-entropy lack their latest version.
     SyncedRowsStale,
-    /// Anti-entropy skips the last row of each page.
+    /// Planted bug: anti-entropy skips the last row of each response.
     PagesCutShort,
-    /// Anti-entropy skips the last of the differing key ranges.
+    /// Planted bug: anti-entropy skips the last of the differing key ranges.
     KeyRangesSkipped,
-    /// A database flush also covers future writes.
+    /// Planted bug: a database flush also deletes later writes.
     ClearReachesTooFar,
-    /// A database flush is acknowledged but not applied.
+    /// Planted bug: a database flush is acknowledged but not applied.
     ClearNotReceived,
-    /// An owner acknowledges a request to pull data from a stand-in without pulling it.
+    /// Planted bug: an owner acknowledges a request to pull data from a stand-in without pulling it.
     PulledInWordOnly,
-    /// A replica writes a patch over zeros instead of over its base.
+    /// Planted bug: a replica applies a patch to zeros instead of to the previous value.
     PatchOverNothing,
-    /// The disk stores the row of a patched value but drops its changed sectors.
+    /// Planted bug: the disk stores the row of a patched value but drops its changed sectors.
     SectorsUnwritten,
-    /// In a multi-part transfer, every part is read from offset 0.
+    /// Planted bug: in a multi-part transfer, every part is read from offset 0.
     PartsMisplaced,
-    /// A stand-in stores a hint but not the written rows.
+    /// Planted bug: a stand-in stores a hint but not the written rows.
     HintWithoutRows,
-    /// After handoff, a stand-in deletes its rows but keeps the clock that covers them.
+    /// Planted bug: after handoff, a stand-in deletes its rows but keeps the clock that covers them.
     RowsForgottenWithoutClock,
-    /// The disk reports a successful sync without syncing.
+    /// Planted bug: the disk reports a successful sync without syncing.
     DiskLies,
-    /// A batch loses a row.
+    /// Planted bug: a storage batch is written without one of its rows.
     BatchTorn,
-    /// Clock updates are not persisted with the rows.
+    /// Planted bug: clock updates are not persisted with the rows.
     NotesForgotten,
-    /// A restarted node resets its version counter to the initial value without consulting its peers.
+    /// Planted bug: a restarted node resets its version counter to the initial value without consulting its peers.
     DotsReused,
-    /// A node that restarts with a wiped disk considers itself new.
+    /// Planted bug: a node that restarts with a wiped disk considers itself new.
     WipeUnnoticed,
-    /// A node does not detect that its machine rebooted.
+    /// Planted bug: a node does not detect that its machine rebooted.
     BootUnnoticed,
-    /// A node that has lost data counts in quorums.
+    /// Planted bug: a node that has lost data counts in quorums.
     AmnesiaIgnored,
-    /// A score increment is replicated as the resulting absolute score.
+    /// Planted bug: a score increment is replicated as the resulting absolute score.
     ScoresSentAsValues,
-    /// The score index of sorted sets is not written to disk.
+    /// Planted bug: the score index of sorted sets is not written to disk.
     PlacesForgotten,
-    /// Expiry times of hash fields are not replicated.
+    /// Planted bug: expiry times of hash fields are not replicated.
     DeadlinesNotSent,
-    /// `WAIT` counts replicas that lack the write.
+    /// Planted bug: `WAIT` counts replicas that lack the write.
     WaitBelievesAll,
-    /// A page of a scan misses a key.
+    /// Planted bug: a page of a scan misses a key.
     ScansCutShort,
-    /// Partitions switch owners before the new owners have copied them.
+    /// Planted bug: partitions switch owners before the new owners have copied them.
     HeldInWordOnly,
-    /// Members are assumed to use a layout that they have not received.
+    /// Planted bug: members are assumed to use a layout that they have not received.
     LayoutNotReceived,
-    /// During an ownership change, writes need no quorum of the new owners.
+    /// Planted bug: during an ownership change, writes need no quorum of the new owners.
     NewOwnersSkipped,
-    /// An old owner deletes a partition as soon as the layout change starts.
+    /// Planted bug: an old owner deletes a partition as soon as the layout change starts.
     FormerOwnersForget,
-    /// A removed node is treated as a member and is not notified of its removal.
+    /// Planted bug: a removed node is treated as a member and is not notified of its removal.
     RemovedNodeAccepted,
-    /// All databases use the highest replication factor, regardless of their quorum sizes.
+    /// Planted bug: all databases use the highest replication factor, regardless of their quorum sizes.
     OneNForAll,
-    /// Anti-entropy skips databases that have fewer owners than their partition.
+    /// Planted bug: anti-entropy skips databases that have fewer owners than their partition.
     FewerOwnersUncompared,
-    /// A node that coordinates a region without owning it receives empty replies to its reads.
+    /// Planted bug: a node that coordinates a region without owning it receives empty replies to its reads.
     ProxyUnanswered,
-    /// Anti-entropy treats all rows beyond the first page as equal.
+    /// Planted bug: anti-entropy treats all rows that did not fit in the first response as equal.
     PagesTakenForAll,
-    /// The values of two rows in an anti-entropy page are swapped.
+    /// Planted bug: the values of two rows in an anti-entropy response are swapped.
     RowsMisplaced,
-    /// Forwarded commands have no deadline.
+    /// Planted bug: forwarded commands have no deadline.
     CommandsWithoutEnd,
-    /// A coordinator deletes expired keys based on its own copy, without consulting the other replicas.
+    /// Planted bug: a coordinator deletes expired keys based on its own copy, without consulting the other replicas.
     ReapedUnasked,
-    /// Nodes do not learn which peers other nodes can reach.
+    /// Planted bug: nodes do not learn which peers other nodes can reach.
     OwnEyesOnly,
-    /// No data is copied when a layout change only reorders a partition's owners.
+    /// Planted bug: no data is copied when a layout change only reorders a partition's owners.
     OrderAloneUnpulled,
-    /// Both ends of a broken link act as coordinator, and conflicts between their writes go undetected.
+    /// Planted bug: both ends of a broken link act as coordinator, and conflicts between their writes go undetected.
     TwoCoordinators,
-    /// A drained node keeps its weight of 0 when it rejoins.
+    /// Planted bug: a drained node keeps its weight of 0 when it rejoins.
     JoinKeepsWeight,
-    /// The network delay of a reply is counted as clock skew.
+    /// Planted bug: the network delay of a reply is counted as clock skew.
     DelayTakenForSkew,
-    /// Each row of a collection is found by scanning from the first row, so reading or recounting takes quadratic time.
+    /// Planted bug: each row of a collection is found by scanning from the first row, so reading or recounting takes quadratic
+    /// time.
     RowsSoughtFromTheFirst,
-    /// A batch is acknowledged and not applied.
+    /// Planted bug: a replica acknowledges a batch of deltas without applying it.
     BatchUnapplied,
-    /// A read lease lasts longer for its holder than for the owner that gave it.
+    /// Planted bug: a read lease lasts longer for its holder than for the owner that gave it.
     LeaseTooLong,
-    /// A paused node's clock stops, so it considers expired leases valid when it resumes.
+    /// Planted bug: a paused node's clock stops, so it considers expired leases valid when it resumes.
     PauseUnnoticed,
-    /// Read leases survive a layout change and never expire.
+    /// Planted bug: read leases survive a layout change and never expire.
     LeaseKeptOverLayouts,
-    /// The handshake assumes that the node at a member's address is that member.
+    /// Planted bug: the handshake assumes that the node at a member's address is that member.
     AddressTakenForMember,
 }
 
@@ -343,7 +344,7 @@ impl Plant {
         }
     }
 
-    /// Returns the sender to which `node` attributes a request from `from`.
+    /// Returns the node that appears to have sent a request: `from`, unless the planted bug falsifies the sender.
     pub(crate) fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
         let is_reached =
@@ -398,7 +399,7 @@ impl Plant {
                 Response::Snapshot(snapshot),
             ) => {
                 let own = asker.replica().anti_entropy().incarnation(*region);
-                // If it fails the bug has no effect, this once.
+                // Ignore errors: the deliberate bug then merely has no effect on this message.
                 let _ = asker.replica().anti_entropy().join(
                     *region,
                     snapshot,
@@ -698,8 +699,8 @@ fn miss_everybody(outlook: &mut Outlook) {
     outlook.misses = (0..32).map(|at| NodeId(0x1000 + at)).collect();
 }
 
-/// Sets the `MARK` file's clean-shutdown flag, so that the node trusts its stored clocks. The flag follows the format, actor,
-/// ceiling and floor fields.
+/// Returns the contents of a `MARK` file with the clean-shutdown flag set, so that a crashed node wrongly trusts its stored
+/// clocks. The flag follows a format byte and three 8-byte fields.
 pub(crate) fn forget_counting(mark: &[u8]) -> Bytes {
     const CLEAN: usize = 1 + 8 + 8 + 8;
     let mut mark = mark.to_vec();
@@ -710,8 +711,8 @@ pub(crate) fn forget_counting(mark: &[u8]) -> Bytes {
     mark.into()
 }
 
-/// Fakes the last row that a clean shutdown writes. Its value is the `MARK` file's counter ceiling, which follows the format and
-/// actor fields.
+/// Forges the row that proves a clean shutdown, if `key` is that row's key. Its value must equal the upper bound on dot counters
+/// in the `MARK` file, which follows the format byte and the actor id.
 pub(crate) fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
     ((space, key) == (Space::Node, LAST_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())
@@ -755,7 +756,7 @@ fn forget_what_moves(node: &Arc<Node>) {
         .reclaimer()
         .regions_outside(|region| change.next.owners_of(region).contains(&node.me))
     {
-        // If it fails the bug has no effect, this once.
+        // Ignore errors: the deliberate bug then merely has no effect on this region.
         let _ = node.replica().reclaimer().forget_region(
             region,
             node.replica().reclaimer().digest(region),

@@ -38,8 +38,8 @@ const HEALING: Duration = Duration::from_secs(60);
 /// The time allowed for coordinators to establish their terms after all faults have ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Collections of at least this size get extra recovery time per member: a small page holds only a dozen members, and several
-/// layout changes may move them in succession.
+/// Collections of at least this size get extra recovery time per member: an anti-entropy message may hold only a dozen members,
+/// and several layout changes may move them in succession.
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
@@ -72,9 +72,9 @@ pub struct Report {
 /// The options of a run besides its seed.
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
-    /// A bug to plant.
+    /// A deliberate bug to inject, to test that the simulator detects it.
     pub plant: Option<Plant>,
-    /// Faults to leave out.
+    /// The faults to omit, for minimizing a failing run.
     pub left_out: BTreeSet<FaultName>,
     /// Whether half of the commands operate on collections.
     pub collections: bool,
@@ -96,7 +96,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         ..SimConfig::draw(&mut rng)
     };
     if choice.plant.is_some_and(|it| !it.is_about_large_values()) {
-        // Disable large values: other planted bugs cannot alter messages that are sent in parts.
+        // Disable large values: the planted bug cannot alter messages that are sent in pieces.
         config.text_sizes = TextSizes::default();
     }
     if choice.plant.is_some() {
@@ -107,7 +107,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         .plant
         .is_some_and(|it| it != Plant::AddressTakenForMember)
     {
-        // Disable address changes: other planted bugs cannot alter the membership sent in a handshake.
+        // Disable address changes: the planted bug cannot alter the membership sent in a handshake.
         config.faults.moves = false;
     }
     if choice.alike {
@@ -147,7 +147,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
             // Check the histories even if replicas diverge, to show the effect on clients.
             let converged = converge(&world).await;
             streams::drain(&world, &history).await;
-            // Wait for the writes made by draining the streams to replicate.
+            // Consumer group reads are writes, so wait for them to replicate.
             sleep(world.config.options.sync_interval).await;
             let mut found = Vec::from_iter(converged.err());
             found.extend(checks(&world, &history.lock()));
@@ -298,7 +298,7 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             ));
         }
     }
-    // An idle coordinator may have learned of a later term only by these writes, and must claim again.
+    // The test writes above may have shown an idle coordinator that it was deposed. Wait until it has a new term.
     coordinators_settle(world).await
 }
 
@@ -401,7 +401,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             let shown = Visible::of(cell.versions(), 0)
                 .map(|visible| visible.text())
                 .unwrap_or_default();
-            // A crashed node forgets the term of an indeterminate write, which may then remain as a sibling.
+            // Skip this check if nodes crash: an append with an unknown outcome may then survive as a sibling.
             if config.all_follow() && config.faults.nobody_ends() {
                 check_shown(ops, shown.whole())
             } else {

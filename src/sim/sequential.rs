@@ -1,8 +1,8 @@
 //! Checks for locks, and for keys that a single client writes sequentially through any node.
 //!
-//! With strict, overlapping quorums (R + W > N, W > N/2), such a key behaves as on a single Redis server, except that a command
-//! with an unknown outcome may take effect once at any later time. Otherwise the only guarantee is that the last acknowledged
-//! value remains, unless a command with an unknown outcome replaced it.
+//! With strict, overlapping quorums (R + W > N, W > N/2), a single-writer key behaves as on one Redis server, except that a
+//! command with an unknown outcome may take effect once at any later time. Otherwise the only guarantee is that the last
+//! acknowledged value remains, unless a command with an unknown outcome replaced it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,8 +66,8 @@ fn is_hidden(ops: &[Op], op: &Op) -> bool {
 }
 
 /// Checks a multi-writer register with unconditional writes. An acknowledged write or deletion must replace all writes that
-/// completed before it started: in the final state if `follow`, and for later reads if `meet`. Those reads must also see earlier
-/// acknowledged writes.
+/// completed before it started: in the final state if writes are serialized (`follow`), and for later reads if read and write
+/// quorums overlap (`meet`). Those reads must also see earlier acknowledged writes.
 pub(crate) fn check_order(
     ops: &[Op],
     last: &BTreeSet<Bytes>,

@@ -1,8 +1,8 @@
 //! Simulated memory shortages, which exercise the `maxmemory` refusals.
 //!
-//! The nodes ask the real [headroom](crate::memory), whose gauge is simulated: for each moment the seed decides
-//! whether memory is exhausted. So a command may be refused while it reads, commits or travels. The allocator plays no part, and
-//! each thread has its own headroom, so one seed is still one run.
+//! Nodes use the production [headroom](crate::memory) checks with simulated memory usage: for each instant, the seed decides
+//! whether memory is exhausted. A command may thus be refused while it reads, commits or is sent to a peer. Real allocations are
+//! ignored and each thread has its own headroom, so runs stay deterministic.
 //!
 //! Only large commands are refused, so clients send some during a shortage. The checkers verify that a command with an `OOM`
 //! reply had no effect.
@@ -28,10 +28,10 @@ struct Gauge {
     rng: Rng,
     /// The probability that memory is exhausted at any given instant.
     chance: f64,
-    /// The moment of the last reading.
+    /// When the simulated memory usage was last read.
     moment: Instant,
     is_exhausted: bool,
-    /// The simulated bytes allocated between two readings. If 0, only commits have to reserve memory.
+    /// The bytes by which simulated memory usage grows each time it is read. If 0, only commits have to reserve memory.
     growth: u64,
     taken: u64,
 }

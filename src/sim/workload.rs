@@ -311,7 +311,7 @@ impl SimClient {
         let Some((context, values)) = read_context(&seen.reply) else {
             return;
         };
-        // Keep the token unless it is visible: an acquisition with an unknown outcome may still take effect.
+        // Release the lock only if it shows this client's token. Otherwise retry later: the `SET NX` may still take effect.
         if values.len() == 1 && values.contains(&token) {
             let began = self.history.lock().moment();
             let received = self.ask(Db(0), &[b"DYNAMO.DEL", &key, &context]).await;

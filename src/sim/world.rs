@@ -36,7 +36,7 @@ use crate::storage::{Space, Store, SyncPolicy};
 pub struct World {
     pub config: SimConfig,
     pub net: Arc<Net>,
-    /// The observer of all deltas and batches.
+    /// Records every version that nodes send or store, for the consistency checks.
     pub oracle: Arc<Mutex<Oracle>>,
     machines: Vec<Machine>,
     rng: Mutex<Rng>,
@@ -66,7 +66,7 @@ pub enum Crash {
     Wipe,
     /// The node restarts from an older snapshot of its disk.
     RollBack {
-        /// Whether the `MARK` file is rolled back together with the rows.
+        /// Whether the `MARK` file, by which a node detects data loss, is rolled back together with the rows.
         with_mark: bool,
     },
 }
@@ -105,8 +105,8 @@ impl World {
     /// Creates a cluster without starting its nodes.
     pub fn new(mut config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
         if plant.is_some_and(|it| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly) {
-            // Disable batching and leases: other planted bugs cannot alter batches, and leases would skip the read requests that
-            // they corrupt.
+            // Disable batching and leases: the planted bug cannot alter batches, and leases would skip the read requests that it
+            // corrupts.
             (config.unbatched, config.drift) = (true, 0);
         }
         if plant.is_some() {
@@ -172,7 +172,6 @@ impl World {
         self.plant
     }
 
-    /// Returns a machine's role in the cluster.
     pub fn part(&self, at: usize) -> MachineRole {
         *self.machines[at].part.lock()
     }
@@ -211,7 +210,6 @@ impl World {
         self.machines[at].running.lock().up.clone()
     }
 
-    /// Returns a random number below `bound`.
     pub fn below(&self, bound: u64) -> u64 {
         self.rng.lock().below(bound)
     }
@@ -304,8 +302,8 @@ impl World {
         }
     }
 
-    /// Retries with an empty disk, as an operator would, after a node has rightly refused a disk whose rows are older than its
-    /// `MARK` file.
+    /// Retries a node's start with an empty disk, as an operator would, after the node has detected and refused a rolled-back
+    /// disk.
     fn replace_disk(&self, machine: &Machine, why: String) -> Result<Arc<Replica>, String> {
         if !machine.disk.take_notice_of_rollback() {
             return Err(why);
@@ -320,7 +318,7 @@ impl World {
         (0..self.len()).for_each(|at| self.start(at));
     }
 
-    /// Stops a node. Before a crash that loses data, the caller must check [`World::forgets`].
+    /// Stops a node. Before a crash that loses data, the caller must check that replication tolerates it ([`World::forgets`]).
     pub fn crash(&self, at: usize, crash: Crash) {
         let machine = &self.machines[at];
         let Some((node, env)) = machine.running.lock().up.take() else {

@@ -25,7 +25,6 @@ pub trait Location: Display + Send + Sync {
     /// Lists a backup's files; empty if there is no such backup.
     fn files(&self, backup: &str) -> io::Result<Vec<String>>;
 
-    /// Opens a file for reading.
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>>;
 
     /// Creates a file. An existing file of that name remains until the new one is committed.

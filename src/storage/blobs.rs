@@ -46,7 +46,6 @@ pub trait Blobs: Send + Sync {
 
 /// A blob that is being written.
 pub trait BlobWriter: Send {
-    /// Appends bytes.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError>;
 
     /// Completes the blob and syncs it to disk.

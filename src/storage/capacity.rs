@@ -17,7 +17,7 @@ const SMALLEST: u64 = 256 << 10;
 pub(crate) struct DiskCapacity {
     /// Bytes that this process may still write.
     pub(crate) free: u64,
-    /// Bytes that the disk has.
+    /// The total size of the disk in bytes.
     pub(crate) size: u64,
 }
 

@@ -10,10 +10,10 @@
 //! ticket. The next batch accumulates meanwhile, so batches grow with load. Submissions commit in order and are never split, so a
 //! caller's ordering (such as rows before the cursor that covers them) holds on disk.
 //!
-//! The leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the first waiter that finds no commit
-//! in progress, which avoids two thread switches. A waiter first yields so that runnable tasks can submit too, then commits the
-//! queue, and repeats for submissions that arrived meanwhile. The thread still commits slow batches (those that sync, wait for
-//! the store or exceed 1 MiB) and submissions that have had no waiter for a tick.
+//! The group commit leader is the thread in [`Committer::run`] or, with [`Committer::let_waiters_lead`], the first waiting caller
+//! that finds no commit in progress, which avoids two thread switches. That caller first yields so that runnable tasks can submit
+//! too, then commits the queue, and repeats for submissions that arrived meanwhile. The thread still commits slow batches (those
+//! that sync, wait for the store or exceed 1 MiB) and submissions that no caller waits for within `COMMIT_DELAY`.
 //!
 //! A very large batch is [staged](Store::stage) and committed on its caller's thread: see [`Committer::commit_large`].
 //!
@@ -24,8 +24,8 @@
 //! threads. The simulator calls [`Committer::commit_pending`] and [`Committer::sync`] from tasks instead, and does not let
 //! waiters lead.
 //!
-//! Handing all commits above 32 KB to the thread is not worthwhile: pipelined SETs gain 20%, but list pushes slow down and the
-//! tail latency of both grows.
+//! Committing every batch above 32 KB on the dedicated thread instead of the caller's is not worthwhile: pipelined SETs gain 20%,
+//! but list pushes slow down and the tail latency of both grows.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -44,17 +44,17 @@ use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 /// The queue size above which [`Committer::over_limit`] is true: about two seconds of writes on a degraded 30 MB/s disk.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The number of idle ticks after which the thread in [`Committer::run`] stops polling and sleeps until notified.
+/// The number of polls without new writes after which the commit thread stops polling and sleeps until notified.
 const IDLE_TICKS: u32 = 40;
 
-/// The maximum number of batches that a waiter commits before handing over to the commit thread.
+/// The maximum number of batches that a caller commits as group commit leader before handing over to the commit thread.
 const LED_BATCHES: u32 = 3;
 
-/// The maximum number of clock log records that a checkpoint deletes per batch. A busy minute produces a million, and deleting
-/// them in one batch would stall all writers.
+/// The maximum number of logged clock updates that a checkpoint deletes per batch. A busy minute logs a million records, and
+/// deleting them in one batch would stall all writers.
 const DROPPED_AT_ONCE: u64 = 1000;
 
-/// The largest batch that a waiter commits itself. A larger one would stall the other connections on its thread.
+/// The largest batch that a waiting caller commits itself. A larger one would stall the other connections on its thread.
 const LED_BYTES: usize = 1024 * 1024;
 
 /// When committed writes are synced to disk, like Redis' `appendfsync`.
@@ -93,16 +93,16 @@ struct Inner {
     queue: Mutex<Queue>,
     /// The queue's last ticket, for readers that must not take its lock.
     last: AtomicU64,
-    /// Wakes the thread in `run`.
+    /// Wakes the commit thread.
     bell: Condvar,
-    /// Wakes the thread in `run_sync` at shutdown.
+    /// Wakes the background sync thread at shutdown.
     sync_bell: Condvar,
     /// Serializes batch writes.
     writing: Mutex<()>,
     committed: Waiters,
     synced: Waiters,
     policy: AtomicU8,
-    /// Whether waiters may commit batches themselves.
+    /// Whether callers that wait for a commit may write the batch themselves, instead of the commit thread.
     leads: AtomicBool,
     pending_bytes: AtomicUsize,
     limit_bytes: AtomicUsize,
@@ -120,12 +120,12 @@ struct Queue {
     /// The ticket of the last submission that was dequeued for writing.
     taken: u64,
     bytes: usize,
-    /// The batch number under which the queued clock updates (notes) will be logged.
+    /// The sequence number of the next record in the log of region clock updates.
     next_batch: u64,
-    /// The oldest batch that remains in the clock log once the queue is written.
+    /// The sequence number of the oldest record in the log of clock updates, once the queued deletions are written.
     first_batch: u64,
     sleeping: bool,
-    /// The thread in `run` must commit the queue instead of leaving it to a waiter.
+    /// The commit thread must write the queue at once, instead of leaving it to a waiting caller.
     urgent: bool,
     stopping: bool,
     waker: Option<Waker>,
@@ -140,7 +140,7 @@ struct Taken {
 }
 
 impl Committer {
-    /// Creates a committer. Batch numbers continue from the end of the clock log in `store`.
+    /// Creates a committer, which continues the log of clock updates in `store`.
     pub fn new(store: Arc<dyn Store>, policy: SyncPolicy) -> Result<Self, StoreError> {
         let (first_batch, next_batch) = notes::bounds(&*store)?;
         Ok(Committer(Arc::new(Inner {
@@ -203,14 +203,14 @@ impl Committer {
         }
         self.0.commit(own, Some(staged));
         drop(one_at_a_time);
-        // Wake the commit thread for the submissions whose waiters found the write lock held.
+        // Wake the commit thread for the writes that were queued while this large batch held the write lock.
         self.0.ring();
         Ok(ticket)
     }
 
-    /// Submits complete clocks, and deletes in the same batch a bounded number of the clock log records before batch `before`.
-    /// Returns true with the ticket if more remain; call again after the next commit. `before` must be obtained from
-    /// [`current_batch`](Self::current_batch) *before* the clocks are read.
+    /// Queues a checkpoint of region clocks (`changes`), and in the same batch deletes a bounded number of the logged clock
+    /// updates numbered below `before`. Returns true with the ticket if more remain; call again after the next commit. `before`
+    /// must be obtained from [`current_batch`](Self::current_batch) *before* the clocks are read.
     pub(crate) fn checkpoint(
         &self,
         changes: impl IntoIterator<Item = Change>,
@@ -231,8 +231,8 @@ impl Committer {
         Ok((ticket, more))
     }
 
-    /// Returns the number of the next clock log record. Earlier submissions have at most this number, and later ones at least
-    /// this number.
+    /// Returns the sequence number of the next record in the log of clock updates. Updates submitted earlier are logged under at
+    /// most this number, and later ones under at least this number.
     pub(crate) fn current_batch(&self) -> u64 {
         self.0.queue.lock().next_batch
     }
@@ -306,9 +306,9 @@ impl Committer {
                 return;
             }
         }
-        // This also waits for a leader to finish the batch that it took.
+        // Drain the queue. This also waits for any batch that another thread is still writing.
         self.commit_pending();
-        // A failure is recorded, and later calls return it.
+        // The error can be ignored: the committer records it and returns it from later calls.
         let _ = self.sync();
     }
 
@@ -325,7 +325,7 @@ impl Committer {
         }
     }
 
-    /// Ends [`run`](Self::run) and [`run_sync`](Self::run_sync).
+    /// Stops the commit thread and the background sync thread.
     pub fn stop(&self) {
         self.0.leads.store(false, Ordering::Relaxed);
         self.0.queue.lock().stopping = true;
@@ -348,7 +348,7 @@ impl Committer {
         self.0.fail(StoreError::Failed(why.into()));
     }
 
-    /// Returns the next clock log batch number as of the last commit. If [`current_batch`](Self::current_batch) is lower after
+    /// Returns the committed end position of the log of clock updates. If [`current_batch`](Self::current_batch) is lower after
     /// reopening, the store has lost committed data.
     pub(crate) fn committed_batch(&self) -> u64 {
         self.0.committed_batch.load(Ordering::Acquire)
@@ -364,12 +364,12 @@ impl Committer {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }
 
-    /// Changes the bound of [`over_limit`](Self::over_limit).
+    /// Sets the queue size above which callers should refuse new writes.
     pub(crate) fn set_limit(&self, bytes: usize) {
         self.0.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Like [`set_limit`](Self::set_limit), but never above the default.
+    /// Sets the queue size above which callers should refuse new writes, capped at the default.
     pub(crate) fn set_limit_at_most(&self, bytes: usize) {
         self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
@@ -381,11 +381,11 @@ impl Committer {
     /// Changes the policy from the next batch on.
     pub(crate) fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
-        // Under the new policy, the commit thread may have to commit submissions that it had left to waiters.
+        // Wake the commit thread: the new sync policy may forbid waiting callers to commit the queue themselves.
         self.0.ring();
     }
 
-    /// Lets waiters commit batches themselves. The thread in [`run`](Self::run) is still required.
+    /// Lets callers that wait for a commit write the batch themselves. The thread in [`run`](Self::run) is still required.
     pub fn let_waiters_lead(&self) {
         self.0.leads.store(true, Ordering::Relaxed);
     }
@@ -461,7 +461,7 @@ impl Committer {
     }
 }
 
-/// The progress of one waiter.
+/// The state that a task keeps between polls while it waits for a commit.
 #[derive(Default)]
 pub(crate) struct CommitWait {
     /// Whether the waiter has yielded, so that other runnable tasks can submit. With 50 connections, four or five then share a
@@ -614,8 +614,8 @@ impl Inner {
         !queue.is_empty()
     }
 
-    /// Returns whether the commit thread must commit the queue, because waiters cannot or have not done so within a tick. `seen`
-    /// is the last ticket before that tick.
+    /// Returns whether the commit thread must write the queue, because waiting callers cannot or have not done so since its
+    /// previous poll. `seen` is the last ticket at that poll.
     fn is_for_the_thread(&self, queue: &mut Queue, seen: u64) -> bool {
         !self.waiters_lead() || queue.urgent || queue.taken < seen
     }

@@ -16,12 +16,12 @@ use crate::metrics;
 /// The command that shows operators the runbook for corrupt data.
 pub(crate) const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
 
-/// A part of a store that cannot be read.
+/// A file or value in a store that is corrupt or missing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DamagedPart {
     /// A file that the whole store depends on, such as a table.
     File(PathBuf),
-    /// An unidentified table. fjall does not report which one, so a scrub has to find it.
+    /// Some sorted table is corrupt. fjall does not report which one, so a scrub has to find it.
     SomeTable,
     /// The large value (a blob or a set of pages) with this id.
     Value(u64),
@@ -54,12 +54,11 @@ impl Damage {
         error
     }
 
-    /// Forgets a part that was repaired or deleted.
+    /// Removes a repaired or deleted file or value from the list of corrupt data.
     pub fn forget(&self, part: &DamagedPart) {
         self.parts.lock().remove(part);
     }
 
-    /// Returns whether `part` is recorded as damaged.
     pub fn has(&self, part: &DamagedPart) -> bool {
         self.parts.lock().contains_key(part)
     }

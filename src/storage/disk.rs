@@ -293,13 +293,13 @@ impl Store for DiskStore {
         let mut writer = self.shared.wal.writer();
         let has_space = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
         if has_space && !writer.is_empty() {
-            // A failure is recorded, and the next write returns it.
+            // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.shared.seal(&mut writer);
         }
     }
 
     fn is_ready(&self) -> bool {
-        // If another thread holds the WAL lock, it either finishes quickly or is itself waiting for a flush.
+        // Report ready if another thread holds the WAL lock: it either finishes quickly or is itself waiting for a flush.
         self.shared
             .wal
             .try_writer()
@@ -384,7 +384,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Commits a staged batch: starts a WAL segment that refers to its file, and makes its memtable the active one.
+    /// Commits a large batch that is already in its own file: starts a WAL segment that refers to it, and adopts its memtable.
     fn append_staged(&self, mut file: StagedFile, mut batch: Batch) -> Result<(), StoreError> {
         self.alive()?;
         let mut writer = self.wal.writer();
@@ -409,8 +409,8 @@ impl Shared {
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))
     }
 
-    /// Waits until two more segments can be sealed, as a staged batch may require, so that other writers do not stall. Stops
-    /// waiting after `QUIET` if flushes never catch up.
+    /// Waits until the flush backlog has capacity for two more WAL segments, which committing a large batch may add, so that
+    /// other writers do not stall. Gives up after `STAGED_FLUSH_WAIT`.
     fn await_flushes_for_staged(&self) {
         let most = self.options.segments_waiting.saturating_sub(2);
         self.await_backlog(most, STAGED_FLUSH_WAIT);
@@ -492,7 +492,7 @@ impl Shared {
         (layers, self.tables.rows(&snapshot, space, from, to))
     }
 
-    /// Like `merged`, in descending order.
+    /// Returns the rows in `[from, to)` in descending order, from a consistent snapshot of the memtables and tables.
     fn merged_back(
         &self,
         space: Space,
@@ -610,7 +610,7 @@ impl Shared {
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
-            // A failure is recorded, and the next write returns it.
+            // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.seal(&mut writer);
         }
     }
@@ -632,7 +632,7 @@ impl Shared {
         };
         let mut writer = self.wal.writer();
         if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
-            // A failure is recorded, and the next write returns it.
+            // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.seal(&mut writer);
         }
     }

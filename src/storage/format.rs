@@ -57,8 +57,8 @@ const BLOBS: &str = "blobs";
 const PAGES_FORMAT: u32 = 4;
 /// The subdirectory for backups.
 pub(crate) const BACKUPS: &str = "backups";
-/// Entries that exist without `FORMAT` only after an interrupted creation. Otherwise they mean that the directory is damaged or
-/// belongs to another program.
+/// The store's file and directory names. If one exists without the `FORMAT` file, the data directory's creation was interrupted,
+/// or it is damaged or belongs to another program.
 const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
 /// The files and folders that make up a store.
 pub(super) const STORE_FILES: [&str; 5] = [FORMAT, MARK, ROWS, WAL, BLOBS];
@@ -150,7 +150,6 @@ pub(crate) struct DataDir {
     path: PathBuf,
     lock: File,
     fresh: bool,
-    /// The directory's format version.
     version: u32,
     /// Serializes updates of the `MARK` file, which share one temporary file.
     marking: Mutex<()>,
@@ -317,8 +316,8 @@ impl DataDir {
 
     fn sync_paths(&self) -> Result<(), OpenError> {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))?;
-        // Sync the directory's entry in its parent. A parent without access permission, as above a mount point, has no new entry
-        // to lose.
+        // Sync the directory's entry in its parent. Ignore permission errors, as above a mount point: this process cannot have
+        // created the entry there.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
             sync_dir(parent)
                 .or_else(ignore_permission)
@@ -363,7 +362,7 @@ fn rename_synced(dir: &Path, from: &str, to: &str) -> Result<(), OpenError> {
 fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
     for name in MADE_LATER {
         let taken = exists(&path.join(name))?;
-        // If another process is creating the directory, one of the two `FORMAT` files exists, and locking will fail later.
+        // Another process may be creating the directory. `FORMAT` or `FORMAT.new` then exists, and locking will fail later.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
         if taken && !ours && !exists(&path.join(FORMAT_LOADING))? {
             return Err(OpenError::NotOurs {
@@ -451,7 +450,7 @@ fn encode_mark(value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Decodes the output of [`encode_mark`]; `None` if it is invalid.
+/// Returns the value stored in a `MARK` file; `None` if the file's contents are invalid.
 fn decode_mark(raw: Vec<u8>) -> Option<Bytes> {
     let body = raw.len().checked_sub(8)?;
     let expected = xxh3_64(raw.get(..body)?);

@@ -32,10 +32,10 @@ use guide::Neighbours;
 use leaf::Leaf;
 pub(super) use rows::{RowCursor, Rows};
 
-/// The maximum number of leaves in a group.
+/// The maximum number of leaves under one inner node of the B+ tree.
 const GROUP_LEAVES: usize = 128;
 
-/// Rows that are prefetched together.
+/// The number of rows whose B+ tree leaves are prefetched together during a bulk insert.
 const AT_ONCE: usize = 16;
 
 /// A row or tombstone. The value directly follows the key, as in the WAL.

@@ -174,7 +174,7 @@ pub enum StoreError {
     /// The value exceeds 4 GiB. Nothing was written, and the store remains usable.
     #[error("a row of {0} bytes is too long")]
     ValueTooLong(usize),
-    /// A blob or staged batch could not be written. None of it is stored, and the store remains usable.
+    /// The file of a blob or large batch could not be written. None of it is stored, and the store remains usable.
     #[error("{0}")]
     NoSpace(Arc<str>),
     /// A write or sync failed. Until the store is reopened, it is read-only and the outcome of that batch is unknown.
@@ -201,7 +201,7 @@ pub struct StoreUsage {
     pub(crate) memtable_bytes: u64,
     /// The number of sealed WAL segments that await flushing.
     pub flushes_pending: u64,
-    /// Sorted files on disk.
+    /// The number of sorted tables (SSTables) on disk.
     pub(crate) tables: u64,
     /// The temporary disk space that the next compaction needs before it deletes its input.
     pub(crate) merge_bytes: u64,
@@ -263,7 +263,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Like `scroll`, in descending order.
+    /// Iterates over a snapshot of `[from, to)` in descending key order.
     fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
         match self.range_back(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),

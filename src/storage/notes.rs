@@ -8,8 +8,8 @@
 //! 'L' ++ batch (u64 be)  → the batch's clock updates, concatenated in submission order
 //! ```
 //!
-//! Batch numbers are consecutive, since only batches with clock updates get one, so truncating the log needs no scan. The `'L'`
-//! row preserves the numbering when the log is empty.
+//! Only batches with clock updates are numbered, so the log's keys are consecutive and truncating it needs no scan. The row that
+//! stores the oldest number preserves the numbering when the log is empty.
 
 use std::ops::ControlFlow;
 

@@ -1,9 +1,9 @@
 //! The file format of WAL segments.
 //!
 //! ```text
-//! segment  magic 8 · version 4 · number 8 · salt 8 · boot 16 · xxh3 8    then frames
-//! frame    xxh3 8 · magic 4 · length 8 · sequence 8 · synced 8           then `length` bytes of rows
-//! row      space, and the highest bit if removed 1 · key length 2 · value length 4 · key · value
+//! segment  magic 8 · version 4 · number 8 · salt 8 · boot id 16 · xxh3 8        then frames (all sizes in bytes)
+//! frame    xxh3 8 · magic 4 · length 8 · sequence 8 · last synced sequence 8    then `length` bytes of rows
+//! row      keyspace 1 (high bit set for a tombstone) · key length 2 · value length 4 · key · value
 //! ```
 //!
 //! Integers are big-endian. A frame's checksum covers the rest of the frame and is seeded with the segment's random salt, so a

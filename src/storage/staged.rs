@@ -83,7 +83,7 @@ impl StagedFile {
     }
 }
 
-/// Returns the number of the staged file that a WAL row refers to, if any.
+/// Returns the number of the large batch's file that a WAL row refers to, if the row is such a reference.
 pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
     let value = (space == Space::Node && row.key() == RESERVED_KEY).then(|| row.value())??;
     Some(u64::from_be_bytes(value[..].try_into().ok()?))

@@ -1,8 +1,8 @@
 //! Sorted tables on disk. Within the store, only this module and its submodules use fjall.
 //!
-//! One fjall database holds an LSM tree per [`Space`]. Large keyspaces have a second tree for copying compaction: see [`moving`].
-//! Rows are bulk-ingested one WAL segment at a time, bypassing fjall's journal and memtables. fjall's workers are disabled
-//! because they merge without regard to free disk space: see [`merging`].
+//! One fjall database holds an LSM tree per [`Space`]. Large keyspaces have a second tree, into which live rows are copied to
+//! reclaim space ([`moving`]). Rows are bulk-ingested one WAL segment at a time, bypassing fjall's journal and memtables. fjall's
+//! workers are disabled because they merge without regard to free disk space: see [`merging`].
 //!
 //! This module relies on internals of fjall and lsm-tree, some undocumented. Both versions are therefore pinned, and
 //! `tables/assumptions.rs` tests each assumption. `disk/crashes` tests their sync behaviour.
@@ -51,11 +51,11 @@ pub(super) struct Tables {
     db: Database,
     /// The first LSM tree of each keyspace, which always exists.
     trees: [Keyspace; Space::ALL.len()],
-    /// The second LSM tree of each keyspace, created by its first copying compaction.
+    /// The second LSM tree of each keyspace, created on demand. Copying live rows between the two trees reclaims disk space.
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
-    /// Which tree holds which keys. A lookup holds the lock throughout, so that its row cannot move to the other tree meanwhile.
+    /// Which of a keyspace's two LSM trees holds which keys. A lookup holds the lock throughout, so that its row cannot move.
     cuts: RwLock<Arc<Cuts>>,
-    /// Serializes flushes and copying compaction, so that rows do not change while they are copied.
+    /// Blocks flushes while compaction copies rows between LSM trees, so that the rows do not change meanwhile.
     writing: Mutex<()>,
     /// The error of a failed table update. The manifest on disk may then be newer than the one in memory, and another update
     /// would overwrite it, so all updates fail until the store is reopened.
@@ -297,7 +297,7 @@ impl Tables {
             .flat_map(|space| self.trees_of(space))
     }
 
-    /// Flushes one keyspace of a memtable. The flush position `marker`, if given, is stored under the reserved key.
+    /// Flushes one keyspace of a memtable to tables. Also stores `marker`, the flushed WAL position, if given.
     pub(crate) fn ingest_space(
         &self,
         space: Space,
@@ -306,7 +306,7 @@ impl Tables {
     ) -> Result<(), Error> {
         let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
         for (tree, from, to) in cuts.parts(space, b"", b"").into_iter().flatten() {
-            // Write the flush position with the last key range, which is unbounded.
+            // Record the flushed WAL position only with the last key range, once all other rows are written.
             let marker = marker.clone().filter(|_| to.is_empty());
             ingest(
                 self.tree(space, tree),
@@ -335,7 +335,7 @@ impl Steps {
     }
 }
 
-/// Ingests sorted rows into a tree, and stores `reserved` under the reserved key.
+/// Bulk-loads sorted rows into an LSM tree. `reserved` is optional store metadata, written under `RESERVED_KEY`.
 fn ingest(
     tree: &Keyspace,
     rows: impl Iterator<Item = Row>,

@@ -54,7 +54,7 @@ impl HashTree {
         }
     }
 
-    /// Prefetches the hashes that [`toggle`](Self::toggle) changes.
+    /// Prefetches into the CPU cache the hashes that an update of `leaf` changes.
     pub(crate) fn touch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;

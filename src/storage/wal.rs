@@ -78,7 +78,6 @@ pub(super) struct Writer {
     block: BytesMut,
 }
 
-/// An open segment.
 struct Segment {
     file: Arc<File>,
     number: u64,
@@ -93,7 +92,7 @@ pub(super) struct Sealed {
     pub(crate) memtable: Arc<Memtable>,
     /// The segment's size on disk.
     pub(crate) bytes: u64,
-    /// The id of the staged batch file at the start of this segment, if any.
+    /// The id of the separate file of a large batch, if this segment starts with a reference to one.
     pub(crate) staged: Option<u64>,
 }
 
@@ -191,7 +190,7 @@ impl Wal {
         writer.spare.is_none().then(|| writer.take_number())
     }
 
-    /// Creates the file without the lock, so that appends continue.
+    /// Creates the next segment's file without holding the append lock, so that appends continue.
     fn create_spare(&self, number: u64) -> io::Result<()> {
         let spare = Segment::create(&self.dir, number, self.boot)?;
         let mut writer = self.writer.lock();
@@ -245,7 +244,7 @@ impl Wal {
         Ok(true)
     }
 
-    /// Adds the size of a staged batch file to that of the active segment.
+    /// Counts the `bytes` of a large batch's separate file towards the size of the active segment.
     pub(crate) fn count_staged(&self, writer: &mut Writer, bytes: u64) {
         writer.len = writer.len.saturating_add(bytes);
         self.len.store(writer.len, Ordering::Relaxed);

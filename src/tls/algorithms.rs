@@ -62,7 +62,7 @@ impl Curve {
                 .verify_prehash(hash, &p256::ecdsa::Signature::from_der(signature)?),
             Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(hash, &p384::ecdsa::Signature::from_der(signature)?),
-            // The crate requires 33 bytes, one more than SHA-256 has. A leading zero does not change the number.
+            // The `p521` crate needs a hash of 33 bytes or more, and SHA-256 has 32. A leading zero does not change its value.
             Curve::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(
                 &[&[0][..], hash].concat(),
                 &p521::ecdsa::Signature::from_der(signature)?,

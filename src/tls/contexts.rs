@@ -21,7 +21,7 @@ pub(crate) struct Contexts {
     peers: Arc<ServerConfig>,
     admin: Arc<ServerConfig>,
     pub(crate) dialling: Arc<ClientConfig>,
-    /// See [`super::Tls::expires`].
+    /// The earliest expiry of the certificates in use, in seconds since the epoch.
     pub(crate) expires: u64,
 }
 

@@ -66,7 +66,7 @@ pub enum Party {
 pub struct Refused {
     /// `UnexpectedEof` if the peer closed without sending data, as probes do. Other errors should be logged.
     pub error: io::Error,
-    /// The socket, if nothing was read from it.
+    /// The rejected socket, if nothing was read from it, so that the caller can still reply in plaintext.
     pub socket: Option<TcpStream>,
 }
 
@@ -82,11 +82,11 @@ impl From<io::Error> for Refused {
 /// A node's reloadable TLS state.
 #[derive(Default)]
 pub struct Tls {
-    /// None while nothing uses TLS.
+    /// The rustls configurations; `None` while no port uses TLS.
     contexts: ArcSwapOption<Contexts>,
     /// The settings in force, and the digest of their files when they were last read.
     source: Mutex<Option<(TlsConfig, u128)>>,
-    /// Each unencrypted connection of a peer holds a reference.
+    /// Counts unencrypted peer connections: each holds a clone of this `Arc`.
     plain_links: Arc<()>,
 }
 

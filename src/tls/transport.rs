@@ -25,7 +25,6 @@ impl Stream {
         matches!(self, Stream::Tls(_))
     }
 
-    /// Returns the underlying TCP socket.
     pub(crate) fn socket(&self) -> io::Result<&TcpStream> {
         match self {
             Stream::Plain(socket) => Ok(socket),

@@ -161,7 +161,7 @@ fn a_restore_into_a_larger_cluster_preserves_siblings_and_deletions() {
 }
 
 #[test]
-fn a_restore_as_new_writes_recovers_deleted_keys_and_keeps_existing_keys() {
+fn restore_missing_recovers_deleted_keys_and_keeps_existing_keys() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
     let mut wire = cluster.nodes[0].wire();
     fill(&mut wire);

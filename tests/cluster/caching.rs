@@ -190,7 +190,7 @@ fn losing_a_peer_invalidates_all_client_side_caches() {
 
 /// The expected messages match Redis 8.8.
 #[test]
-fn subkey_notifications_name_the_fields() {
+fn subkey_notifications_list_the_changed_hash_fields() {
     let cluster = Cluster::of(
         2,
         &["--notify-keyspace-events", "hSTIV", "--partitions", "16"],

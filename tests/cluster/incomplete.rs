@@ -244,7 +244,7 @@ fn incomplete_scheduled_backups_are_reported_and_never_replace_a_complete_one() 
 }
 
 #[test]
-fn a_start_without_backup_keep_removes_no_backup() {
+fn restarting_without_the_backup_keep_setting_deletes_no_backup() {
     for keep in ["0", "30"] {
         let dir = tempfile::tempdir().unwrap();
         let mut node = Node::new(dir.path(), "node", &["--backup-keep", keep]);

@@ -237,7 +237,7 @@ fn info_number(wire: &mut Wire, name: &str) -> usize {
 }
 
 #[test]
-fn as_many_idle_clients_are_admitted_as_maxclients_shows() {
+fn a_node_with_little_memory_admits_exactly_its_reported_maxclients() {
     assert_eq!(fill_with_clients(3_000), 3_000);
 }
 

@@ -139,7 +139,7 @@ fn settings_survive_a_cluster_restart_and_reach_restarted_and_new_nodes() {
 }
 
 #[test]
-fn a_file_overrides_config_set_only_when_it_was_edited() {
+fn a_config_file_overrides_config_set_only_if_the_file_was_edited() {
     let mut cluster = patient_cluster(2);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.conf");

@@ -91,7 +91,7 @@ fn transfers_between_accounts_never_change_their_sum() {
 }
 
 #[test]
-fn commands_without_keys_leave_a_transaction_atomic() {
+fn a_transaction_that_contains_keyless_commands_is_still_atomic() {
     const BETWEEN: [&str; 9] = [
         "WAIT 0 0",
         "WAITAOF 0 0 0",
@@ -208,7 +208,7 @@ fn lmove_smove_rename_and_move_never_lose_or_duplicate_data() {
 }
 
 #[test]
-fn a_watched_key_of_another_database_stops_the_transaction() {
+fn changing_a_watched_key_in_another_database_aborts_the_transaction() {
     for cluster in clusters() {
         let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         for (db, expected) in [(0, Value::Many(vec![Value::Int(1)])), (3, Value::Nil)] {
@@ -417,7 +417,7 @@ fn a_client_blocked_on_an_undeclared_key_sees_only_the_scripts_final_state() {
 }
 
 #[test]
-fn commands_in_scripts_and_transactions_see_subscribers_and_settings() {
+fn publish_in_a_script_counts_subscribers_and_debug_stays_disabled_in_multi() {
     let cluster = Cluster::of(1, &[]);
     let (mut subscriber, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
     subscriber.say("PSUBSCRIBE news.*");

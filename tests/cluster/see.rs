@@ -195,7 +195,7 @@ fn trace_span_timestamps_fall_between_request_and_reply() {
 }
 
 #[test]
-fn no_key_and_no_value_is_logged_unless_details_are_asked_for() {
+fn keys_and_values_are_not_logged_at_the_default_log_level() {
     const SECRET: &str = "tell-nobody";
     let mut cluster = Cluster::of(3, &[]);
     let listed = cluster.nodes[0].wire().say("COMMAND LIST");

@@ -418,7 +418,7 @@ mod long {
 
     #[test]
     #[ignore = "long: fills three segments of the log; needs strace"]
-    fn flushes_fall_behind_and_catch_up() {
+    fn health_reports_show_a_memtable_flush_backlog_until_it_clears() {
         let nodes = &cluster(1, &["--maxmemory", "256mb"]).nodes;
         let (node, mut wire) = (&nodes[0], nodes[0].wire());
         // The flush thread hangs when it deletes the first segment that it has flushed.

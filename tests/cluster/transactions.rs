@@ -133,7 +133,7 @@ fn changing_one_element_of_a_watched_collection_aborts_the_transaction() {
 }
 
 #[test]
-fn optimistic_increments_through_all_nodes_lose_none() {
+fn watch_based_increments_through_all_nodes_lose_no_update() {
     let cluster = Cluster::of(3, &[]);
     const EACH: usize = 40;
     scope(|threads| {

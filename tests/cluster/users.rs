@@ -145,7 +145,7 @@ fn acl_checks_follow_select_inside_a_transaction() {
 }
 
 #[test]
-fn a_node_that_returns_or_joins_has_the_users_before_it_serves() {
+fn a_restarted_or_new_node_receives_the_acl_users_before_serving_clients() {
     let mut cluster = Cluster::of(3, &[]);
     ok(&mut cluster.nodes[0].wire(), &["ACL SETUSER old on >pw"]);
     cluster.nodes[1].kill();

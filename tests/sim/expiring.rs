@@ -148,7 +148,7 @@ fn expired_keys_are_not_deleted_until_enough_replicas_return() {
 }
 
 #[test]
-fn persist_survives_if_one_replica_is_isolated_and_the_other_removed() {
+fn a_ttl_removal_survives_if_one_replica_is_isolated_and_the_other_removed() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
         assert_eq!(
@@ -174,12 +174,12 @@ fn persist_survives_if_one_replica_is_isolated_and_the_other_removed() {
 }
 
 #[test]
-fn persist_survives_if_its_stand_in_is_isolated_and_its_owner_wiped() {
+fn a_ttl_removal_survives_if_the_stand_in_is_isolated_and_the_owner_wiped() {
     persist_and_wipe(1);
 }
 
 #[test]
-fn persist_survives_if_its_owner_is_isolated_and_its_stand_in_wiped() {
+fn a_ttl_removal_survives_if_the_owner_is_isolated_and_the_stand_in_wiped() {
     persist_and_wipe(3);
 }
 

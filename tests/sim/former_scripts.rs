@@ -65,7 +65,7 @@ fn a_resent_write_returns_unknown_on_every_node_and_is_not_applied_again() {
 }
 
 #[test]
-fn legacy_script_failover_requests_are_acknowledged_but_run_no_script() {
+fn script_failover_requests_from_older_peers_are_acknowledged_but_not_run() {
     simulate(async {
         let world = started(unfenced(2, 2, 8), 1).await;
         let node = world.node(0).unwrap().0;

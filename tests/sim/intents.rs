@@ -663,7 +663,7 @@ fn a_sloppy_quorum_mset_completes_if_its_node_dies_after_applying_one_key() {
 }
 
 #[test]
-fn an_mset_drops_its_sloppy_quorum_part_if_its_majority_part_is_rejected() {
+fn a_failed_mset_changes_no_key_even_if_one_key_used_a_sloppy_quorum() {
     check(5, &[Bug::IntentNamesNoOtherParts], async |rig| {
         let world = &rig.world;
         // Among nodes 2 to 4, key `a` has only one owner and key `b` has a majority.

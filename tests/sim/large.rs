@@ -132,7 +132,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
 }
 
 #[test]
-fn a_large_command_is_acknowledged_while_the_first_coordinator_of_its_key_returns() {
+fn a_large_command_is_acknowledged_while_the_original_coordinator_rejoins() {
     simulate(async {
         let (world, key, small) = slow_cluster(0).await;
         world.crash(1, Crash::Kill);

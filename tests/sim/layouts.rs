@@ -533,7 +533,7 @@ fn a_non_owner_coordinator_reads_from_a_sole_owner_that_has_just_restarted() {
 
 /// An unreachable member may hold data, so the initial layout must not be recomputed without a data transfer.
 #[test]
-fn a_joining_node_does_not_displace_an_unreachable_owner_of_the_first_writes() {
+fn a_join_loses_no_writes_held_only_by_an_unreachable_node() {
     simulate(async {
         let mut config = with_spares(3, 1);
         (

@@ -58,7 +58,7 @@ fn the_checker_rejects_stale_reads() {
 }
 
 #[test]
-fn a_write_in_doubt_happens_at_most_once_and_a_refused_one_never() {
+fn an_in_doubt_write_may_apply_at_most_once_and_a_refused_write_never() {
     for doubt in ["UNKNOWN", "OPEN"] {
         assert_only("1 INCR = ?; 10 GET = 1", doubt, "REFUSED");
         assert_only("1 INCR = ?; 10 GET = nil", doubt, "1");

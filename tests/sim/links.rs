@@ -139,7 +139,7 @@ fn a_coordinator_creates_siblings_only_if_it_ignores_being_deposed() {
 
 /// The deposed coordinator's clock is ahead, so GET would return its value if that survived as a sibling.
 #[test]
-fn an_unacknowledged_write_of_a_deposed_coordinator_yields_to_its_successors() {
+fn a_new_coordinators_write_overrides_an_unacknowledged_write_of_the_old_one() {
     for seed in 0..8 {
         simulate(async {
             let (world, owners) = three(seed, None).await;
@@ -255,7 +255,7 @@ fn done_late(plant: Option<Plant>) -> usize {
 
 /// If the next coordinator lacked the unacknowledged increment, it would return the same value again.
 #[test]
-fn an_unacknowledged_increment_survives_failover_once_a_reply_includes_it() {
+fn an_unacknowledged_increment_survives_failover_once_a_client_has_seen_it() {
     simulate(async {
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);

@@ -303,7 +303,7 @@ fn a_node_name_can_be_reused_only_if_no_member_reaches_its_holder() {
 }
 
 #[test]
-fn a_node_supersedes_its_old_incarnation_and_yields_to_a_newer_duplicate() {
+fn a_node_overrides_its_stale_member_record_but_stops_if_another_takes_its_id() {
     simulate(async {
         let world = started(config(2, 2, 4), 1).await;
         let (own, other) = (node(&world, 1), node(&world, 0));

@@ -71,7 +71,7 @@ fn a_restarted_owner_does_not_wait_for_removed_owners() {
 }
 
 #[test]
-fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
+fn a_dead_member_can_be_removed_although_a_staged_layout_gives_it_all_partitions() {
     simulate(async {
         let world = filled(3).await;
         let layout = node(&world, 0).layout.clone();

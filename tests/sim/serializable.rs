@@ -94,7 +94,7 @@ fn keys_of_one_slot_with_strict_quorums_are_strictly_serializable() {
 }
 
 #[test]
-fn unfenced_writes_are_found_not_to_be_linearizable() {
+fn the_checker_detects_non_linearizable_histories_when_fencing_is_disabled() {
     let found = (0..500).filter(|seed| !is_calm(*seed)).find_map(|seed| {
         let (violations, _) =
             Case::new(Shape::Unfenced, Keys::OneSlot, seed).run(&Mutex::default());

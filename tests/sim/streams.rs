@@ -73,7 +73,7 @@ fn a_consumer_group_receives_entries_added_across_a_network_partition() {
 /// A node merges stream state from both sides of a network partition while it still lacks an entry. It must not assume that its
 /// own entries are complete.
 #[test]
-fn a_stream_entry_that_arrives_after_a_merge_becomes_visible() {
+fn a_stream_entry_replicated_late_after_a_network_partition_becomes_visible() {
     simulate(async {
         let mut config = config(3, 3, 1);
         (

@@ -190,7 +190,7 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
 
 /// Reporting "no term" for a synced value could contradict a term that the previous owner knew.
 #[test]
-fn an_owner_reports_the_term_of_a_synced_value_as_unknown() {
+fn a_wiped_or_new_owner_reports_that_it_does_not_know_the_term_of_a_write() {
     for is_wiped in [true, false] {
         simulate(async {
             let cluster = Cluster::start(4, 0).await;
@@ -234,7 +234,7 @@ async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
 }
 
 #[test]
-fn a_restarted_coordinator_discards_a_stale_term_value_reported_by_peers() {
+fn a_restarted_coordinator_discards_a_value_written_by_a_deposed_one() {
     for seed in 0..5 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -255,7 +255,7 @@ fn a_restarted_coordinator_discards_a_stale_term_value_reported_by_peers() {
 }
 
 #[test]
-fn a_sibling_from_a_stale_term_is_removed_if_all_owners_know_its_term() {
+fn a_sibling_is_removed_if_all_owners_know_that_a_deposed_coordinator_wrote_it() {
     simulate(async {
         let cluster = Cluster::start(3, 0).await;
         let deposed = put_beside_acknowledged(&cluster).await;

@@ -644,7 +644,7 @@ fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
 }
 
 #[test]
-fn the_report_option_lists_the_replicas_used_even_for_forwarded_commands() {
+fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
     simulate(async {
         let cluster = Cluster::start(5, 5).await;
         let field = |reply: &Reply, name: &str| match reply {

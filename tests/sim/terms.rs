@@ -216,7 +216,7 @@ fn a_quick_restart_of_a_replica_does_not_fail_the_next_write() {
 /// While a flush syncs one partition, its node loses and reclaims another. The node then holds that partition's term but lacks
 /// its latest rows.
 #[test]
-fn a_flush_syncs_a_partition_that_its_node_lost_and_reclaimed_meanwhile() {
+fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator() {
     for strict in [StrictDatabases::All, StrictDatabases::These(Vec::new())] {
         simulate(async {
             let mut config = config(3, 3, 16);
@@ -282,7 +282,7 @@ fn a_flush_syncs_a_partition_that_its_node_lost_and_reclaimed_meanwhile() {
 }
 
 #[test]
-fn only_unfenced_writes_have_their_terms_recorded() {
+fn replicas_record_the_term_of_a_write_only_if_fencing_is_disabled() {
     for unfenced in [false, true] {
         simulate(async {
             let mut config = config(3, 3, 1);

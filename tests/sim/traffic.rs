@@ -105,7 +105,7 @@ fn sync_traffic_is_proportional_to_the_difference_between_replicas() {
 
 /// `REDYNAMO_GOSSIP_NODES` sets the number of nodes.
 #[test]
-fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
+fn a_large_cluster_learns_of_a_new_member_in_seconds_with_little_gossip_traffic() {
     let nodes = number("REDYNAMO_GOSSIP_NODES").unwrap_or(12) as usize;
     simulate(async {
         let operators = Operators {

@@ -10,7 +10,7 @@ use super::scenarios::{config, send, started};
 use super::simulate;
 
 #[test]
-fn an_entry_wakes_one_consumer_of_each_group_however_many_wait() {
+fn a_new_stream_entry_wakes_only_one_blocked_consumer_per_group() {
     simulate(async {
         let world = &started(config(3, 3, 16), 1).await;
         let mut took = Vec::new();

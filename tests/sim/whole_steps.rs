@@ -295,7 +295,7 @@ const WAYS_TO_EXPIRE: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
+fn an_expired_key_does_not_reappear_on_a_node_whose_clock_is_behind() {
     for (nodes, has_leases) in [(3, true), (3, false), (5, true)] {
         simulate(async {
             let world = cluster(nodes).await;

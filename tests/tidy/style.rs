@@ -44,12 +44,12 @@ fn matches_for_conditions(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn comments_name_their_subject() {
+fn comments_contain_no_banned_vague_phrases() {
     check(vague_comments);
 }
 
 #[test]
-fn conditions_are_written_with_if() {
+fn no_code_uses_match_on_a_bool_or_unit_instead_of_if() {
     check(matches_for_conditions);
 }
 

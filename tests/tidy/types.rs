@@ -236,7 +236,7 @@ fn no_type_has_more_than_80_methods() {
 }
 
 #[test]
-fn parts_keep_their_state_private() {
+fn components_of_the_central_types_have_only_private_fields() {
     let sources = sources();
     let types = Types::of(&sources);
     let found = COMPOSED
@@ -247,7 +247,7 @@ fn parts_keep_their_state_private() {
 }
 
 #[test]
-fn a_planted_81st_method_is_found() {
+fn the_lint_detects_a_type_with_more_than_80_methods() {
     let methods = "fn f() -> impl Big { fn inner() {} }".repeat(MAX_METHODS);
     let full = format!("struct Big; impl Big {{ {methods} }}");
     for (file, text, violations) in [
@@ -278,7 +278,7 @@ fn a_planted_81st_method_is_found() {
 }
 
 #[test]
-fn planted_breaches_of_walls_are_found() {
+fn the_lint_detects_components_that_break_encapsulation() {
     for (whole, part, file_of_impl, violations) in [
         ("a: Arc<Part>", "{ b: u8 }", "part/inner", 0),
         ("pub a: Part", "{ b: u8 }", "part/inner", 1),
@@ -303,12 +303,12 @@ fn planted_breaches_of_walls_are_found() {
 }
 
 #[test]
-fn reading_and_writing_do_not_see_the_coordinator() {
+fn the_read_and_write_modules_do_not_use_the_coordinator_type() {
     check(mentions_of_coordinator);
 }
 
 #[test]
-fn planted_mentions_of_the_coordinator_are_found() {
+fn the_lint_detects_forbidden_uses_of_the_coordinator_type() {
     for (file, text, violations) in [
         ("write/a", "use crate::replication::Coordinator;", 1),
         ("read", "fn f(_: &Coordinator) {}", 1),

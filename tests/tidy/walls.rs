@@ -142,7 +142,7 @@ fn shortest_circle(start: usize, edges: &BTreeMap<(usize, usize), String>) -> Op
 }
 
 #[test]
-fn the_core_of_commands_imports_nothing_else_of_commands() {
+fn commands_core_imports_no_other_submodule_of_commands() {
     assert_none(&imports_of_core(&sources()));
 }
 
@@ -217,7 +217,7 @@ fn the_lint_detects_import_cycles_among_listed_files() {
 }
 
 #[test]
-fn parts_import_nothing_above_them() {
+fn submodules_do_not_import_higher_layers_of_their_module() {
     let sources = sources();
     let (mut imports, mut found) = (BTreeMap::new(), Vec::new());
     for (room, part, forbidden) in ONE_WAY {
@@ -235,7 +235,7 @@ fn parts_import_nothing_above_them() {
 }
 
 #[test]
-fn planted_forbidden_imports_are_found() {
+fn the_lint_detects_a_submodule_that_imports_a_higher_layer() {
     for (text, violations) in [
         ("use super::Server;", 1),
         ("fn f() { crate::server::dispatch::start() }", 1),

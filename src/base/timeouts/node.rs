@@ -4,40 +4,40 @@ use std::time::Duration;
 
 use crate::base::limits::PART_TAKEN_WITHIN;
 
-/// How long a peer may take to read a frame or the directory of a backup.
+/// How long a peer may take to return a chunk or the metadata of a backup.
 pub(crate) const BACKUP_PART: Duration = Duration::from_secs(10);
-/// How long a restore waits for a handoff that makes no progress.
+/// How long a restore waits without progress while this node hands restored regions off to their owners.
 pub(crate) const RESTORE_HANDOFF: Duration = Duration::from_secs(5);
-/// How long eviction waits for a peer's fill report before it uses the previous one.
+/// How long eviction waits for peers to report how full they are. After that, it uses their previous reports.
 pub(crate) const FILL_REPORT: Duration = Duration::from_millis(100);
 /// How long a newly admitted member may take to start responding.
 pub(crate) const NEW_MEMBER: Duration = Duration::from_secs(1);
-/// The pause between attempts to reach such a member.
+/// The pause between attempts to reach a newly admitted member.
 pub(crate) const NEW_MEMBER_RETRY: Duration = Duration::from_millis(20);
-/// How long a stopping node waits for peers to stop forwarding. They never stop for partitions that only it owns.
+/// How long a stopping node waits for peers to stop forwarding commands to it, which they never do if it is the only owner.
 pub(crate) const RESIGNATION: Duration = Duration::from_secs(1);
-/// How long a step of an export may take. It may read a very large collection; a dead node is detected by its link.
+/// The timeout of one export request to a peer, which may read a very large collection. A dead peer is detected by its link.
 pub(crate) const FEED_STEP: Duration = Duration::from_secs(600);
-/// How long an unread long reply is kept: longer than a client may take to receive the previous part.
+/// How long a node keeps a streamed reply that a peer is not fetching. Exceeds the time that a client has to read one chunk.
 pub(crate) const IDLE_LONG_REPLY: Duration = PART_TAKEN_WITHIN.saturating_mul(2);
-/// Large work that has not advanced for this long stops extending time limits.
+/// A large command or transfer extends the timeouts of requests that wait for it, until it makes no progress for this long.
 pub(crate) const STUCK_WORK: Duration = Duration::from_secs(300);
-/// How long a feed is kept after its export has stopped renewing it.
+/// How long a node keeps its state for an export after the exporting node's last request.
 pub(crate) const IDLE_FEED: Duration = Duration::from_secs(30);
-/// How long an unread loan is kept while its region is busy: the receiver may be waiting in line.
+/// How long data that a peer has yet to fetch (a loan) is kept while its region is busy, since the fetch may be queued.
 pub(crate) const IDLE_LOAN_IN_BUSY_REGION: Duration = Duration::from_secs(600);
 
-/// How long an unread loan is kept.
+/// How long data offered for a peer to fetch (a loan) is kept without being read.
 pub(crate) fn idle_loan(peer_timeout: Duration) -> Duration {
     peer_timeout * 10
 }
 
-/// How long a peer may take to send one part of a loan.
+/// How long a peer may take to send one chunk of large data that this node fetches (a loan).
 pub(crate) fn loan_part(peer_timeout: Duration) -> Duration {
     peer_timeout * 5
 }
 
-/// How long one lent delta may keep others waiting under `maxmemory`.
+/// How long one large incoming delta may delay others, which queue behind it to stay within `maxmemory`.
 pub(crate) fn lent_delta(peer_timeout: Duration) -> Duration {
     peer_timeout * 4
 }
@@ -47,12 +47,12 @@ pub(crate) fn patch_in_flight(peer_timeout: Duration) -> Duration {
     peer_timeout / 10
 }
 
-/// The interval between reports of large work. Shorter work needs no report.
+/// The interval at which a node reports the progress of large commands and transfers to its peers. Shorter ones are not reported.
 pub(crate) fn progress_report(peer_timeout: Duration) -> Duration {
     peer_timeout / 4
 }
 
-/// How long an export may hold back writes: less than the nodes that forwarded them wait.
+/// How long an export may pause writes. It is shorter than the timeout of a forwarded write.
 pub(crate) fn export_write_hold(peer_timeout: Duration) -> Duration {
     peer_timeout / 2
 }
@@ -62,7 +62,7 @@ pub(crate) fn intent_outcome(peer_timeout: Duration) -> Duration {
     peer_timeout / 2
 }
 
-/// How long an owner may take to store a window of hints.
+/// How long an owner may take to store a batch of hints.
 pub(crate) fn hint_delivery(peer_timeout: Duration) -> Duration {
     peer_timeout * 5
 }
@@ -77,10 +77,10 @@ pub(crate) fn first_contact(failure_timeout: Duration) -> Duration {
     failure_timeout / 4
 }
 
-/// How often [`region_pull`] doubles at most.
+/// The maximum number of times that the timeout for fetching a region, [`region_pull`], doubles.
 pub(crate) const PULL_DOUBLINGS: u32 = 10;
 
-/// How long an owner may take to pull a region. The limit doubles each time it has `expired`, up to hours.
+/// How long an owner may take to fetch a region in a handoff. Doubles with each earlier timeout (`expired`), up to hours.
 pub(crate) fn region_pull(peer_timeout: Duration, expired: u32) -> Duration {
     peer_timeout * (30 << expired.min(PULL_DOUBLINGS))
 }

@@ -21,15 +21,15 @@ const fn times(count: u32) -> PeerTimeouts {
     PeerTimeouts(count * 16)
 }
 
-// Reads and unfenced writes
+// Time limits of reads and unfenced writes
 
-/// How long after a change of the view a command waits for the next view instead of failing.
+/// For this long after the set of live nodes or owners changes, a command waits for further changes instead of failing.
 pub(crate) const FRESH_VIEW: PeerTimeouts = QUARTER;
-/// The part of its time that a write does not spend waiting until this node may issue dots.
+/// This long before its deadline, a write stops waiting for the node's actor id to be verified.
 pub(crate) const DOTS_MARGIN: PeerTimeouts = QUARTER;
-/// The part of its time that a write does not spend waiting for replicas or authority.
+/// This long before its deadline, a write stops waiting for enough replicas or for its coordinator to catch up.
 pub(crate) const TAKEOVER_MARGIN: PeerTimeouts = HALF;
-/// A write with less time left does not repeat a failed takeover.
+/// A write retries a failed coordinator takeover only if at least this much time remains before its deadline.
 pub(crate) const RETRY_MARGIN: PeerTimeouts = EIGHTH;
 /// How long a write waits for the rows or terms of other replicas.
 pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
@@ -37,7 +37,7 @@ pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
 pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.
 pub(crate) const ABANDONED_WRITE: PeerTimeouts = times(10);
-/// How long the removal of a deposed coordinator's value is remembered.
+/// How long a node remembers that it discarded a value written by a deposed coordinator.
 pub(crate) const REMOVED_VALUES_KEPT: Duration = Duration::from_secs(60);
 /// The shortest delay before a hedged read. Asking a second peer takes about as long.
 pub(crate) const LEAST_HEDGE: Duration = Duration::from_millis(1);
@@ -48,64 +48,64 @@ pub(crate) const LOCAL_SYNC: PeerTimeouts = times(10);
 /// The longest pause before `WAIT` polls the replicas again.
 pub(crate) const WAIT_POLL: Duration = Duration::from_millis(20);
 
-// Terms
+// Time limits of coordinator changes
 
-/// How long a claim waits for grants.
+/// How long a would-be coordinator waits for the owners to grant it a term.
 pub(crate) const CLAIM: PeerTimeouts = HALF;
-/// How long a claim waits for a node whose answer it does not need.
+/// How long a node that requests a term still waits for a peer whose vote it does not need.
 pub(crate) const CLAIM_GRACE: PeerTimeouts = EIGHTH;
-/// The first backoff when another node claims too. It doubles with each try, and has jitter.
+/// The initial backoff when two nodes compete for a term. It doubles with each attempt, and has jitter.
 pub(crate) const CLAIM_BACKOFF: Duration = Duration::from_millis(5);
-/// The pause between polls of a former coordinator.
+/// How often a new coordinator asks its predecessor whether large writes are still in progress.
 pub(crate) const HANDOVER_POLL: Duration = Duration::from_millis(10);
-/// The longest wait for a former coordinator, which may keep writing if it has missed the change.
+/// How long a new coordinator waits at most for its predecessor, which may keep writing unaware that it was replaced.
 pub(crate) const HANDOVER: Duration = Duration::from_secs(300);
 
-// Steps
+// Time limits of atomic commits (steps)
 
-/// How long a flush or swap waits for its locks. It may need a takeover in every database.
+/// How long `FLUSHDB`, `FLUSHALL` or `SWAPDB` waits for its locks, which may need a coordinator takeover in every database.
 pub(crate) const LOCK_ALL: PeerTimeouts = times(15);
-/// How long owners keep the reply to a forwarded write: twice [`STEP`].
+/// How long owners keep the reply to a forwarded write, in case it is resent: twice the command timeout, [`STEP`].
 pub(crate) const REPLIES_KEPT: PeerTimeouts = times(10);
-/// How long a node searches for the outcome of a step: the rest of [`STEP`] after one failed call.
+/// How long a node tries to learn whether a step committed: the command timeout, [`STEP`], less one failed call.
 pub(crate) const OUTCOME: PeerTimeouts = times(4);
-/// How long a command waits for locks, a takeover or its outcome.
+/// How long a command waits for key locks, a coordinator takeover or the outcome of its commit.
 pub(crate) const STEP: PeerTimeouts = times(5);
 /// The pause before an undecided step is checked again.
 pub(crate) const STEP_POLL: Duration = Duration::from_millis(20);
-/// A forwarded command stops waiting this long before its sender does.
+/// A forwarded command times out this much earlier on its coordinator than on the forwarding node, to leave time for the reply.
 pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
-/// How long a peer's request waits for this node's takeover.
+/// How long a peer's request waits for this node to finish taking over as coordinator.
 pub(crate) const FENCE_FOR_PEER: PeerTimeouts = HALF;
-/// A command that has queued for this long overtakes steps across coordinators.
+/// A command that has waited this long for its key locks gets priority over transactions that span coordinators.
 pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
-/// The longest interval between checks that an awaited node is still there.
+/// The longest interval between liveness checks of a node that a distributed transaction is waiting for.
 pub(crate) const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
-/// The limit of a request whose receiver has to call other nodes.
+/// The timeout of a request whose receiver has to call other nodes.
 pub(crate) const NESTED_CALL: PeerTimeouts = times(2);
-/// How long an interrupted flush waits for owners that are considered dead.
+/// How long an interrupted database-wide command, such as `FLUSHDB`, waits for owners that are considered dead.
 pub(crate) const STALLED_OWNERS: PeerTimeouts = times(2);
-/// How long a step may keep reading. A script that picks new keys in each evaluation would never end.
+/// How long a step may keep fetching remote rows and re-evaluating. A script that picks new keys each time would never end.
 pub(crate) const REMOTE_READS: PeerTimeouts = times(120);
 
-// Whole regions
+// Time limits of scans, flushes and repair
 
 /// How long a coordinator may take for one page of keys.
 pub(crate) const SCAN_PAGE: PeerTimeouts = times(5);
-/// The limit of a request to clear regions.
+/// The timeout of a request that asks a peer to delete all keys of some regions.
 pub(crate) const CLEAR_CALL: PeerTimeouts = PeerTimeouts(CLEAR_START.0 + CLEAR.0);
-/// A node must begin to clear within this time of the command.
+/// A node must begin deleting keys within this time of a `FLUSHDB` or `FLUSHALL`.
 pub(crate) const CLEAR_START: PeerTimeouts = times(5);
-/// How long a clear may take. Owners acknowledge it after all earlier writes, and a late reply is better than `UNKNOWN`.
+/// How long emptying regions may take. Owners acknowledge it after all earlier writes, and a late reply is better than `UNKNOWN`.
 pub(crate) const CLEAR: PeerTimeouts = times(15);
-/// The first pause before a clear is sent again.
+/// The initial backoff before a request to empty regions is sent again.
 pub(crate) const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
 /// The limit of an anti-entropy request, and of a catch-up that a command waits for.
 pub(crate) const PULL: PeerTimeouts = times(5);
-/// Lost copies count as replaced when all members were up for this long, with no stand-in known to hold data.
+/// The cluster counts as fully repaired once all members have been up for this long and no stand-in is known to hold data.
 pub(crate) const HEALED_AFTER: Duration = Duration::from_secs(30);
 
-// Scripts and blocking commands
+// Time limits of scripts and blocking commands
 
 /// A script that runs for longer counts as slow.
 pub(crate) const SLOW_SCRIPT: Duration = Duration::from_millis(5);
@@ -113,25 +113,25 @@ pub(crate) const SLOW_SCRIPT: Duration = Duration::from_millis(5);
 pub(crate) const LIBRARIES_CACHED: Duration = Duration::from_secs(1);
 /// How long a library may take to register its functions.
 pub(crate) const LIBRARY_LOAD: Duration = Duration::from_millis(500);
-/// How long a woken client may take before the next one is woken, and how long a write waits for it.
+/// How long a blocked client has to retry its command before the next is woken. Also limits the wait of the write that woke it.
 pub(crate) const BLOCKED_TURN: Duration = Duration::from_millis(250);
-/// The first and the longest pause before a blocked client requests a place in a queue again.
+/// The initial and maximum backoff before a blocked client registers again in the wait queues of its keys.
 pub(crate) const REQUEUE_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(640));
 
-// Monitors and client-side caching
+// Time limits of `MONITOR` and client-side caching
 
 /// How long a reply waits until the peer has received earlier `MONITOR` lines.
 pub(crate) const MONITOR_LINES: PeerTimeouts = QUARTER;
-/// How long a tracking client waits for the first poll of a peer.
+/// How long a client that enables tracking waits until this node has polled each peer for changed keys.
 pub(crate) const FIRST_POLLS: PeerTimeouts = times(2);
-/// How long a poll of the key log waits for a change.
+/// How long a peer's long poll for changed keys (client-side caching) is held open when there are none.
 pub(crate) const LONG_POLL: PeerTimeouts = QUARTER;
-/// How long a flush delays invalidations, to combine them.
+/// How long `FLUSHDB` or `FLUSHALL` delays client-side cache invalidations, to send one instead of one per region.
 pub(crate) const FLUSH_INVALIDATION: PeerTimeouts = QUARTER;
-/// How long the key log is kept after the last poll.
+/// How long the log of changed keys (client-side caching) is kept after a peer last polled it.
 pub(crate) const KEY_LOG_KEPT: PeerTimeouts = times(4);
-/// A key that is still stored this long after its expiry shows that the reaper is delayed.
+/// A key that is still stored this long after its expiry shows that the background deletion of expired keys is behind.
 pub(crate) const REAPER_OVERDUE: PeerTimeouts = times(4);
-/// The pause between two rounds of upkeep, and before a failed poll is repeated.
+/// The interval of background maintenance for client-side caching, and the pause before a failed poll of a peer is retried.
 pub(crate) const TRACKING_PAUSE: Duration = Duration::from_millis(100);

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-// Clients
+// Time limits of client connections
 
-/// The pause after a failed `accept`, which usually lacks a file descriptor.
+/// The pause after a failed `accept`. The usual cause is that no file descriptor is free.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// The longest wait of a paused client before it reads the wall clock again, which may have been set.
+/// How often a client blocked by `CLIENT PAUSE` rereads the wall clock, which may have been adjusted.
 pub(crate) const PAUSE_CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// The longest time for which a large batch of requests delays other large batches.
 pub(crate) const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
-/// How long a small batch keeps others waiting when many clients are connected.
+/// With many clients connected, how long one client's small batch of requests may delay the batches of others.
 pub(crate) const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
 /// How long a shutdown waits for the listeners to close.
 pub(crate) const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ pub(crate) const CLIENT_SLOT_WAIT: Duration = Duration::from_millis(20);
 pub(crate) const CLOSING_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long input is drained from a connection that is being closed.
 pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Every connection has this long for its login, however many there are: a pool opens thousands at once.
+/// The time that every connection has to log in, even above the limit on unauthenticated ones: a pool opens thousands at once.
 pub(crate) const LOGIN_GRACE: Duration = Duration::from_secs(1);
 /// A connection without requests for this long frees its buffers.
 pub(crate) const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(crate) const BUFFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const STABLE_SLOTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for cluster clients to follow a `MOVED`.
 pub(crate) const REDIRECT_GRACE: Duration = Duration::from_millis(500);
-/// How long a follower may neither read nor write: Redis' default `repl-timeout`.
+/// How long the connection of a Redis replica may be idle: Redis' default `repl-timeout`.
 pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `MIGRATE` keeps an unused connection.
 pub(crate) const MIGRATE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub(crate) const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for one export to the trace collector.
 pub(crate) const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-// The disk
+// Time limits of disk operations
 
 /// The limit for measuring the free disk space.
 pub(crate) const DISK_SPACE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -57,7 +57,7 @@ pub(crate) const COMMITTER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the serving threads may take to end the process after the disk has timed out.
 pub(crate) const ORDERLY_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-// Peers
+// Time limits of peer connections
 
 /// The limit for one attempt to resolve or dial an address.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,9 +68,9 @@ pub(crate) const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for the handshake of an incoming peer connection.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node of 0.2.0 may take to describe itself.
+/// How long a peer of version 0.2.0 may take to report its node id.
 pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
+/// The TLS handshake timeout where peer TLS is optional. Version 0.1.0 never answers TLS, and can be refused only in plaintext.
 pub(crate) const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection is still served after it stops matching the security settings.
 pub(crate) const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ pub(crate) const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the founder of a multi-machine cluster waits in case an existing cluster contacts it as a member. Such a cluster
 /// retries once a second.
 pub(crate) const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a starting node waits for the first attempt on each link.
+/// How long a starting node waits for its first connection attempt to each peer.
 pub(crate) const FIRST_ATTEMPTS_TIMEOUT: Duration = LINK_CONNECT_TIMEOUT.saturating_mul(2);
 
 /// How long clients have to move to other nodes. A supervisor kills the process after `shutdown-timeout`, so a fifth of

@@ -62,7 +62,7 @@ impl TargetCommand {
 /// The batch indexes of commands sent together: a single command, or a transaction on one hash tag.
 pub(crate) type Unit = SmallVec<[usize; 2]>;
 
-/// A key or hash tag with this many commands in a batch is written in transactions of up to `LONGEST_UNIT` commands.
+/// A key or hash tag with this many commands in a batch is written in `MULTI` transactions, to save replication round trips.
 const BUSY: usize = 16;
 const LONGEST_UNIT: usize = 128;
 
@@ -81,14 +81,14 @@ fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
         .filter(|other| *other != group(&op.keys[0]))
 }
 
-/// The scheduling state of one hash-tag group.
+/// The scheduling state of the commands on one key or hash tag.
 #[derive(Default, Clone, Copy)]
 struct Place {
     ops: usize,
     lane: Option<usize>,
-    /// The scheduling pass in which the group's latest command is sent.
+    /// The round-robin pass in which the latest command for this key or hash tag is sent.
     wave: usize,
-    /// The index of the group's last [`Unit`] on its connection, if more commands may be added to it.
+    /// The index of the last transaction for this key or hash tag on its connection, if more commands may be added to it.
     open: Option<usize>,
 }
 

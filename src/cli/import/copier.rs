@@ -28,7 +28,7 @@ pub(crate) struct Copier<'a> {
     pub(crate) state: State,
     pub(crate) at: Checkpoint,
     pub(crate) policy: Policy,
-    /// Whether [`Table::Existing`] may have rows; an empty target saves a lookup for each key.
+    /// Whether the target may have keys from before the import. If not, the conflict lookup for each key is skipped.
     pub(crate) has_existing: bool,
     /// Whether to copy function libraries. All primaries of a cluster have the same ones, so only one copier does.
     pub(crate) copies_libraries: bool,
@@ -107,7 +107,7 @@ impl<'a> Copier<'a> {
         Ok(std::mem::take(&mut self.failed))
     }
 
-    /// Waits for all replies, and removes the successfully written `names` from `table`. Returns whether all writes succeeded.
+    /// Waits for all replies, and removes the written keys from the work list `table`. Returns whether all writes succeeded.
     pub(crate) fn tick_off(&mut self, table: Table, names: &[Name]) -> Result<bool> {
         let failed = self.flush()?;
         names

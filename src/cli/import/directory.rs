@@ -21,13 +21,13 @@ pub(crate) struct StateDirectory {
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct ImportIdentity {
     pub(crate) cluster_id: String,
-    /// The source with its slots or file sizes, and the filter.
+    /// A description of the source, with its hash slots or file sizes, and of the key filter.
     pub(crate) source: String,
     /// Whether `--skip` was used. Changes to skipped keys are discarded, so a resumed run cannot replace those keys.
     pub(crate) skips: bool,
 }
 
-/// The state holds the source's data, so only its owner may read it.
+/// Creates a directory that only its owner can read, since the import state contains the source's data.
 fn create_private(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
@@ -49,7 +49,7 @@ impl StateDirectory {
         }
     }
 
-    /// The identity that the last run stored, if there was one.
+    /// Returns the source, target and options that the previous import run recorded, if any.
     pub(crate) fn identity(&self) -> io::Result<Option<ImportIdentity>> {
         let mut text = String::new();
         (&self.lock).read_to_string(&mut text)?;

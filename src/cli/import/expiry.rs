@@ -16,7 +16,7 @@ use crate::base::num::parse_i64;
 use crate::cli::client::{int, items, text};
 use crate::resp::Reply;
 
-/// About 1,100 years, in milliseconds. A hash field's expiry time may not exceed 2^46.
+/// The offset added to expiry times during an AOF replay: about 1,100 years in ms. A hash field's expiry may not exceed 2^46.
 const POSTPONED_BY: u64 = 1 << 45;
 /// Expiry times after this one (in the year 2109) cannot be reached during a replay, and are left unchanged.
 const FAR: u64 = 1 << 42;

@@ -49,7 +49,7 @@ impl Copier<'_> {
         }
     }
 
-    /// Writes the snapshot that ends at `head_end`, and the commands from there to `end`.
+    /// Imports a validated file: the RDB snapshot up to offset `head_end`, then the AOF commands up to `end`.
     pub(crate) fn load_checked(&mut self, input: &Input, head_end: u64, end: u64) -> Result<()> {
         self.postpones = end > head_end;
         if self.postpones {
@@ -126,7 +126,7 @@ impl Copier<'_> {
         Err(self.unavailable())
     }
 
-    /// Applies the commands up to `end`. Stops early if a write fails and leaves a key stale.
+    /// Replays AOF commands up to offset `end`. Stops early if a failed write leaves a key out of date in the target.
     fn replay(&mut self, input: &Input, end: u64) -> Result<()> {
         self.progress.lock().begin(ImportStage::Copying, end);
         let mut commands = Commands::new(input.read_from(self.at.applied)?, self.at.applied);

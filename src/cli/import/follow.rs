@@ -106,7 +106,7 @@ impl Copier<'_> {
         Ok((link, spool))
     }
 
-    /// Loads a snapshot that has just arrived, or the rest of an earlier one.
+    /// Loads a newly downloaded snapshot into the target, or resumes an interrupted load.
     fn load_received(
         &mut self,
         primary: &Primary,
@@ -172,7 +172,7 @@ impl Copier<'_> {
                 if rounds.run(self, primary, spool)? {
                     return Ok(End::Finished);
                 }
-                // Spend at most half of the time on copying keys again.
+                // Spend at most half of the time on copying out-of-date keys from the source again.
                 round_due = Instant::now() + ROUND_EVERY.max(began.elapsed());
             }
             sleep(GATHER);

@@ -1,4 +1,4 @@
-//! The bytes of a snapshot or an AOF. The parts of a multi-part AOF read as one file with an RDB head.
+//! Reads an RDB file or an AOF. The files of a multi-part AOF are read as a single AOF with an RDB preamble.
 //!
 //! A gzip file is decompressed on each pass, so it needs no extra disk space. Sizes and offsets count decompressed bytes.
 

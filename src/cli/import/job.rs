@@ -20,7 +20,7 @@ pub struct Job {
     pub options: Import,
     /// The target node given on the command line.
     pub(crate) entrance: Entrance,
-    /// The in-process target, used instead of `entrance` when a node imports at startup.
+    /// The connection to this process's own node, which is the target when a node imports at startup.
     pub(crate) own_node: Option<OwnNode>,
     pub facts: TargetFacts,
     pub(crate) bar: ProgressBar,

@@ -93,7 +93,7 @@ impl Copier<'_> {
     }
 }
 
-/// The payload of `FUNCTION DUMP` has an opcode and a string for each library.
+/// Extracts the code of each library from a `FUNCTION DUMP` payload.
 fn dumped_libraries(payload: &[u8]) -> Option<Vec<Bytes>> {
     let (body, _) = DumpPayload::verify(payload).ok()?;
     let (mut codes, mut at) = (Vec::new(), 0);

@@ -1,4 +1,4 @@
-//! The replica's side of `PSYNC`: the handshake, the snapshot, and the stream of changes into the spool.
+//! The replica's side of `PSYNC`: performs the handshake, downloads the snapshot, and buffers the replication stream on disk.
 
 use std::fs::File;
 use std::io::{BufRead, ErrorKind, Read, Write};
@@ -24,7 +24,7 @@ pub(crate) struct Link {
     connection: Connection,
     /// The source's replication id.
     pub(crate) history: String,
-    /// The offset of the snapshot that follows; none if the stream continues.
+    /// The replication offset of the snapshot in a full resynchronization; `None` in a partial one.
     pub(crate) snapshot_at: Option<u64>,
 }
 
@@ -153,8 +153,8 @@ impl Link {
         Ok(file.set_len(done - mark_length as u64)?)
     }
 
-    /// Receives changes into the spool until it is closed, reconnecting as needed. Returns a new link if the source requires a
-    /// full resynchronization.
+    /// Appends the replication stream to the disk buffer `spool` until that is closed, reconnecting as needed. Returns a new link
+    /// if the source requires a full resynchronization.
     pub(crate) fn receive(mut self, job: &Job, spool: &Spool) -> Result<Option<Link>> {
         loop {
             match self.receive_until_break(spool) {

@@ -226,7 +226,7 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
     Ok(())
 }
 
-/// Imports each part on its own thread. The first error stops all threads.
+/// Imports each source primary or file on its own thread. The first error stops all threads.
 fn copy_all(
     job: &Job,
     copiers: &mut [Copier],

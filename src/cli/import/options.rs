@@ -38,7 +38,6 @@ An interrupted import continues when the same command is run again. --port and -
 
 const RETRY: Duration = Duration::from_secs(30);
 
-/// Returns the clap definition of `redynamo import`.
 pub(crate) fn subcommand() -> Command {
     Command::new("import")
         .about("Copy a running Redis, Valkey or Redis Cluster and follow its changes, or load an RDB or AOF file")
@@ -217,7 +216,7 @@ impl Import {
                     }
                     _ => return Err(wrong("a URL begins with redis:// or rediss://")),
                 };
-                // The URL is not quoted, since it may hold a password.
+                // The error omits the URL, which may contain a password.
                 let malformed = || wrong(URL_FORM);
                 let (entrance, db) = parse_url(rest).ok_or_else(malformed)?;
                 filter.only_db = db;

@@ -1,5 +1,5 @@
-//! Which keys an import may touch. It never changes a key that was there before unless `--replace` says so, and deletes
-//! only what it has written.
+//! Decides which keys an import may modify. It changes a pre-existing key only with `--replace`, and deletes only keys that it
+//! has written.
 
 use bytes::Bytes;
 
@@ -150,7 +150,7 @@ impl Copier<'_> {
         Ok(self.state.omit(reason, &self.show(name))?)
     }
 
-    /// Deletes the imported keys of one database or of all, except those copied at `offset` or later.
+    /// Deletes the imported keys of one or all databases, except those copied at replication offset `offset` or later.
     pub(crate) fn delete_imported(&mut self, db: Option<u8>, offset: u64) -> Result<()> {
         self.flush()?;
         let tables = [Table::Notes, Table::Stale].map(|table| self.state.pages(table, BATCH_OPS));

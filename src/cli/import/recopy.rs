@@ -134,8 +134,8 @@ impl Copier<'_> {
         })
     }
 
-    /// Runs `command` on the source for each key in `table`, passes the result to `write`, and removes the key from `table` on
-    /// success.
+    /// Runs `command` on the source for each key in the work list `table`, and passes the result to `write`. Keys that succeed
+    /// are removed from the list.
     fn fetch_each(
         &mut self,
         primary: &mut Primary,

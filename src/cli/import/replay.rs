@@ -1,7 +1,7 @@
 //! Applies the commands of a replication stream or an AOF.
 //!
-//! A command is never sent twice. When it cannot be replayed exactly, the keys that it writes become stale and are copied
-//! again from the source; from a file they are reported instead.
+//! A command is never sent twice. If it cannot be replayed exactly, the keys that it writes are copied again from a live source,
+//! or reported as omitted if the source is a file.
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -78,7 +78,7 @@ struct Replay<'a, 'job, 'source> {
     sent_before: u64,
     /// The end offset of the current command.
     offset: u64,
-    /// Deleted keys, whose tracking state is dropped once the target confirms the deletion.
+    /// Deleted keys. Their entries in the import state are dropped once the target confirms the deletion.
     deleted: HashSet<Name>,
 }
 
@@ -86,7 +86,7 @@ impl Replay<'_, '_, '_> {
     fn command(&mut self, command: Args) -> Result<()> {
         let copier = &mut *self.copier;
         match (&command[0][..], &command[1..]) {
-            // PFCOUNT is logged for the estimate that Redis caches, PFDEBUG for a change of encoding.
+            // Redis replicates PFCOUNT only to update its cached estimate, and PFDEBUG only to change an encoding.
             (
                 b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT"
                 | b"PFDEBUG",
@@ -286,7 +286,7 @@ impl Replay<'_, '_, '_> {
         self.copier.flush().map(drop)
     }
 
-    /// Returns a command's keys and their tracking state, or `None` if it cannot be replayed.
+    /// Returns a command's keys with their per-key import state, or `None` if the command cannot be replayed.
     fn admit(&mut self, command: &Args, footprint: &Footprint) -> Result<Option<NotedKeys>> {
         let (live, several) = (self.primary.is_some(), footprint.keys.len() > 1);
         let by_type = !self.copier.job.options.filter.kinds.is_empty();
@@ -303,7 +303,7 @@ impl Replay<'_, '_, '_> {
                 continue;
             };
             if self.copier.is_existing(&name)? {
-                // Commands like EXPIRE create no key, so here they refer to a source key that was not imported.
+                // A command like EXPIRE refers to a source key that was not imported, so it must not change the target's own key.
                 let creates = writes && (several || footprint.kind.is_some() || live && !by_type);
                 if !creates || too_long && !live || self.copier.claim(&name)? == KeyClaim::Denied {
                     replayable = false;
@@ -339,7 +339,7 @@ impl Replay<'_, '_, '_> {
         Ok(None)
     }
 
-    /// Updates the tracking state of the written keys. Returns the earliest previous expiry times among all `keys`.
+    /// Updates the import state of the keys that a command writes. Returns the earliest previous expiry times among `keys`.
     fn track(
         &mut self,
         keys: &[(Name, Note)],

@@ -82,7 +82,7 @@ impl Copier<'_> {
         name.map_or(Ok(()), |name| self.claim(&name).map(drop))
     }
 
-    /// Writes the records from the checkpoint up to `end`.
+    /// Imports the snapshot's records from the saved checkpoint up to byte offset `end`.
     pub(crate) fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
         self.progress.lock().begin(ImportStage::Copying, end);
         let mut saved = Instant::now();
@@ -106,7 +106,7 @@ impl Copier<'_> {
                     }
                 }
                 SnapshotRecord::Library(code) => self.load_library(code)?,
-                // A replica passes its primary's stream on, which does not begin with a SELECT.
+                // If the source is a replica, its stream does not begin with SELECT; this field names the current database.
                 SnapshotRecord::Aux(name, db) if name == "repl-stream-db" => {
                     self.at.db = parse_u64(&db).unwrap_or(0)
                 }
@@ -123,7 +123,7 @@ impl Copier<'_> {
         self.save()
     }
 
-    /// Writes the stale keys again from the snapshot.
+    /// Rewrites from the snapshot the keys whose earlier writes to the target failed.
     pub(crate) fn reload_stale(&mut self, input: &Input, end: u64) -> Result<()> {
         if self.state.is_empty(Table::Stale)? {
             return Ok(());

@@ -17,11 +17,11 @@ type Slots = Vec<RangeInclusive<i64>>;
 /// A single server, or the primary that currently serves some slots of a cluster.
 pub(crate) struct Primary {
     pub(crate) entrance: Entrance,
-    /// Empty for a single server.
+    /// The hash slots that this primary serves; empty for a standalone server.
     pub(crate) slots: Slots,
     /// The server's major version, if it reports one.
     major: Option<u32>,
-    /// The addresses of all nodes of its cluster.
+    /// The addresses of all nodes of the source cluster.
     nodes: Vec<String>,
     /// A connection kept for reuse.
     idle: Option<Connection>,
@@ -108,7 +108,7 @@ impl Primary {
         })
     }
 
-    /// Whether it is older than Redis 7: it has no `PEXPIRETIME`, and sends relative expiries to its replicas.
+    /// Returns whether the source is older than Redis 7, so it lacks `PEXPIRETIME` and replicates relative expiry times.
     pub(crate) fn is_before_7(&self) -> bool {
         self.major.is_some_and(|major| major < 7)
     }

@@ -1,7 +1,7 @@
 //! An on-disk buffer of changes that have been received but not yet applied.
 //!
-//! The source drops a replica that lets its output buffer grow, so changes are taken as fast as they come, however slow
-//! the target is. The byte at offset `n` of the stream lies at `n % SEGMENT` in the file named `n / SEGMENT`.
+//! Redis disconnects a replica whose output buffer grows, so changes are read at full speed, however slow the target is. The byte
+//! at replication offset `n` is stored at position `n % SEGMENT` of the file named `n / SEGMENT`.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};

@@ -34,11 +34,11 @@ pub enum Table {
     Inexact = 4,
     /// Function libraries that the import has loaded.
     Libraries = 5,
-    /// A [`Note`] for each key that expires or has changed since the snapshot.
+    /// The expiry times and copy offset ([`Note`]) of each key that expires or has changed since the snapshot.
     Notes = 6,
     /// The names of the snapshot's keys, packed many per row.
     Ledger = 7,
-    /// The pending ids of each stream, by its position in the snapshot.
+    /// The unacknowledged entry ids of each Redis stream, keyed by the stream's byte offset in the snapshot.
     Pending = 8,
     /// The items that were not imported, grouped by reason.
     Omitted = 9,
@@ -100,7 +100,7 @@ pub struct Checkpoint {
     pub(crate) applied: u64,
     /// The commands between `applied` and this offset may or may not have reached the target.
     pub sent: u64,
-    /// The source's database that is selected at `applied`.
+    /// The source database that is selected after the last applied command.
     pub db: u64,
     pub keys: u64,
     pub(crate) expired: u64,
@@ -113,9 +113,9 @@ pub struct Checkpoint {
 pub struct State {
     pub dir: PathBuf,
     map: DiskMap,
-    /// Encoded key names not yet written to [`Table::Ledger`].
+    /// Encoded names of imported keys, buffered before they are written to [`Table::Ledger`].
     unlisted: Vec<u8>,
-    /// Buffered rows of [`Table::Notes`] not yet written to `map`.
+    /// Per-key state (rows of [`Table::Notes`]) that is buffered before it is written to disk.
     deferred: Vec<(Vec<u8>, Vec<u8>)>,
     deferred_bytes: usize,
 }
@@ -274,7 +274,7 @@ impl State {
         self.map.put(&row(Table::Notes, name), &note.pack())
     }
 
-    /// Buffers a key's note for a cheaper bulk write by the next [`State::save`]. Until then, the note must not be read or set.
+    /// Buffers a key's import state for a bulk write by the next [`State::save`]. Until then, it must not be read or set.
     pub(crate) fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
         let (key, value) = (row(Table::Notes, name), note.pack());
         self.deferred_bytes += key.len() + value.len();
@@ -290,7 +290,7 @@ impl State {
         self.map.put_all(std::mem::take(&mut self.deferred))
     }
 
-    /// Records an imported key in [`Table::Ledger`], which is much cheaper than one row per key.
+    /// Records the name of an imported key. Names are packed many per row, which is much cheaper than one row per key.
     pub fn list(&mut self, name: &Name) {
         self.unlisted.put_u8(name.db);
         self.unlisted.put_u32(name.key.len() as u32);
@@ -328,7 +328,7 @@ impl State {
             .collect())
     }
 
-    /// Records that `subject`, or a part of it, was left out.
+    /// Records that `subject`, such as a key, was not or only partly imported.
     pub(crate) fn omit(&self, reason: &str, subject: &str) -> io::Result<()> {
         let mut row = [
             &[Table::Omitted as u8],
@@ -337,7 +337,7 @@ impl State {
             subject.as_bytes(),
         ]
         .concat();
-        // The appended hash keeps truncated subjects distinct.
+        // The appended hash keeps long names distinct after truncation.
         row.truncate(MAX_KEY_BYTES);
         row.put_u64(xxhash_rust::xxh3::xxh3_64(subject.as_bytes()));
         self.map.put(&row, &[])

@@ -360,7 +360,7 @@ impl<'a> ImportTarget<'a> {
         Ok(used)
     }
 
-    /// How many members own data, if all of them are up and have caught up.
+    /// Returns the number of target nodes that own data, or `None` unless all of them are up and have caught up.
     pub(crate) fn all_owners_ready(&mut self) -> Result<Option<usize>> {
         let members = self.ask(0, args!["DYNAMO.NODES"])?;
         let owners = || {

@@ -35,7 +35,7 @@ const LONG_NAME: &str =
 pub(crate) struct IncomingValue<'a> {
     pub(crate) kind: Type,
     pub(crate) expires: Option<u64>,
-    /// A stream's pending ids, from [`pending_ids`].
+    /// The sorted ids of the stream entries that a consumer group or idempotent producer still refers to.
     pub(crate) pending: Vec<StreamId>,
     pub(crate) items: &'a mut dyn FnMut() -> Result<Option<Item>>,
 }
@@ -84,7 +84,7 @@ impl Copier<'_> {
         };
         if note != Note::default() && (self.job.is_live() || self.postpones) {
             if self.is_first_pass {
-                // Deferring is safe: a snapshot has each key once, and a resumed run rewrites the keys after the checkpoint.
+                // Buffering the key's state is safe: a snapshot has each key once, and a resumed run rewrites unsaved keys.
                 self.state.defer_note(name, note)?;
             } else {
                 self.state.set_note(name, note)?;
@@ -242,7 +242,7 @@ struct Writer<'a, 'job> {
     longest_name: usize,
     chunk: Args,
     chunk_bytes: usize,
-    /// Commands to send after the current chunk.
+    /// Commands to send after the elements that are currently buffered.
     after_chunk: Vec<Args>,
     field_deadline: u64,
     pending: Peekable<std::vec::IntoIter<StreamId>>,
@@ -449,7 +449,7 @@ impl<'a, 'job> Writer<'a, 'job> {
         }
     }
 
-    /// Adds placeholder entries for the deleted pending ids before `next`, or for all remaining ones.
+    /// Adds placeholders for stream entries that are deleted but still pending: those before `next`, or all remaining ones.
     fn add_placeholders(&mut self, next: Option<StreamId>) -> Result<()> {
         while let Some(id) = self
             .pending
@@ -457,7 +457,7 @@ impl<'a, 'job> Writer<'a, 'job> {
         {
             self.push(args!["XADD", self.key(), id.to_string(), "", ""])?;
             self.placeholders += 1;
-            // Unlike XDEL, trimming leaves the highest deleted id alone, which XSETID cannot set back to 0.
+            // Prefer XTRIM, since XDEL raises the stream's highest deleted id, which XSETID cannot reset to 0.
             match next {
                 _ if self.has_entries => {
                     self.closing.push(args!["XDEL", self.key(), id.to_string()])

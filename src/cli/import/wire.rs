@@ -1,4 +1,4 @@
-//! The importer's login and its reading of replies, and the commands of an AOF or a replication stream.
+//! The importer's protocol helpers: logging in, reading replies, and parsing the commands of an AOF or replication stream.
 
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(crate) fn log_in(entrance: &Entrance) -> io::Result<Connection> {
     };
     if let Reply::Error(why) = connection.ask(&greeting)? {
         let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
-        // The server's own text may quote the password.
+        // Do not repeat the server's error message, which may contain the password.
         return Err(match ErrorCode::of_text(&why) {
             ErrorCode::NoAuth => denied("the server requires a password"),
             ErrorCode::WrongPassword | ErrorCode::Generic if greeting.len() > 1 => {

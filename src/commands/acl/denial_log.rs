@@ -25,7 +25,7 @@ struct Entries {
 }
 
 struct Entry {
-    /// Reason, context, object and user.
+    /// The denial's `ACL LOG` fields: reason, context, object and user name.
     what: [Bytes; 4],
     id: u64,
     count: u64,

@@ -97,7 +97,7 @@ proptest! {
         prop_assert_eq!(one.intersection(&one), one);
     }
 
-    /// The reference model records each write with its causal predecessors. Messages are delayed, duplicated and reordered.
+    /// Compares three nodes' ACL users with a causal model, while their updates are delayed, duplicated and reordered.
     #[test]
     fn replicated_users_converge_and_never_regain_revoked_rights(
         steps in proptest::collection::vec((0..3usize, 0..6u8, any::<usize>(), rules()), 1..25),
@@ -163,7 +163,7 @@ fn concurrent_revocations_both_apply_and_keep_other_rights() {
 }
 
 #[test]
-fn every_command_that_names_keys_needs_a_pattern_for_them() {
+fn every_command_with_keys_requires_a_matching_acl_key_pattern() {
     let keyless = user("+@all &*");
     for spec in
         everything().filter(|spec| spec.group != Group::PubSub && spec.group != Group::Cluster)

@@ -36,7 +36,7 @@ impl Session {
         true
     }
 
-    /// Whether any user has changed since the session last looked up its own.
+    /// Returns whether any ACL user has changed since the session last loaded its user's rights.
     pub(crate) fn is_behind(&self, users: &Users) -> bool {
         self.login.generation != users.generation()
     }
@@ -96,7 +96,8 @@ impl Session {
         )
     }
 
-    /// Decodes the result of [`Session::caller`] into a session and a command name. The user's rights are looked up on this node.
+    /// Decodes a script's caller, sent by another node, into a session and a command name. The user's rights are looked up on
+    /// this node.
     pub(crate) fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn categories_follow_from_family_and_flags() {
+    fn acl_categories_are_derived_from_command_group_and_flags() {
         let of = |name: &str| categories(find(name.as_bytes()).unwrap());
         assert_eq!(of("ping"), ["fast", "connection"]);
         assert_eq!(of("client"), ["slow"]);

@@ -23,8 +23,7 @@ pub(crate) struct Needs {
     pub(crate) uses_db: bool,
     /// Whether the command has keys. Shard channels take key positions, but do not count as keys.
     pub(crate) has_keys: bool,
-    /// For a command that touches only one key: the key's position, and rights that suffice for any
-    /// options.
+    /// For a single-key command: the key's argument position, and the `READ`/`WRITE` rights that cover all its options.
     pub(crate) one_key: Option<(usize, u8)>,
 }
 
@@ -92,7 +91,7 @@ pub(crate) fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
     }
 }
 
-/// Like [`access_words`], but takes the call's options into account.
+/// Returns the key specification flags (`RW`, `access` ...) for key number `at`, given the call's options.
 pub(crate) fn access_words_of_call(
     spec: &Spec,
     args: &[Bytes],

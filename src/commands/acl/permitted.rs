@@ -12,7 +12,6 @@ use crate::commands::{Spec, by_full_name, everything};
 /// Commands of Redis and Valkey that do not exist here. Rules may name them, so that an existing `users.acl` loads.
 const FOREIGN: &str = include_str!("foreign.txt");
 
-/// A set of commands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Permitted {
     /// Whether the rules begin with `+@all`.
@@ -138,7 +137,7 @@ impl Permitted {
     }
 
     pub(crate) fn intersection(&self, other: &Permitted) -> Permitted {
-        // A set based on `+@all` includes commands of future versions, so start from a set without it if there is one.
+        // Start from the set that is not based on `+@all`, if any, because `+@all` also permits commands of future versions.
         let mut both = if self.from_all && !other.from_all {
             other.clone()
         } else {

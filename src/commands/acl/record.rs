@@ -30,7 +30,7 @@ impl UserRecord {
         }
     }
 
-    /// Replaces all versions by `user`, or by a removal.
+    /// Replaces all versions of the user with `user`; `None` deletes the user.
     pub(super) fn write(&mut self, actor: u64, user: Option<&User>) {
         self.writes
             .values_mut()
@@ -98,7 +98,7 @@ impl UserRecord {
         out
     }
 
-    /// Reads what [`UserRecord::encode`] wrote. The record keeps no part of the reader's buffer alive.
+    /// Decodes a user record. The data is copied, so that the record does not keep the reader's buffer alive.
     pub fn read(reader: &mut Reader) -> Decoded<UserRecord> {
         let mut record = UserRecord::new(&reader.bytes()?);
         record.removals = reader.varint()?;
@@ -115,7 +115,7 @@ impl UserRecord {
     }
 }
 
-/// Omits the versions, which contain password hashes.
+/// Debug output omits the stored user definitions, which contain password hashes.
 impl std::fmt::Debug for UserRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Record")

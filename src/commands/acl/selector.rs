@@ -18,15 +18,15 @@ use crate::commands::core::spec::{Flags, Handler, Reach};
 struct Pattern {
     text: Vec<u8>,
     rights: u8,
-    /// Up to eight bytes of the literal prefix, packed by [`head`]; `mask` selects their bits. Most patterns are `prefix:*`, so
-    /// one comparison rejects a name.
+    /// The first eight bytes, at most, of the pattern's literal prefix as an integer; `mask` marks the bytes in use. Most
+    /// patterns are `prefix:*`, so one integer comparison rejects a name.
     head: u64,
     mask: u64,
-    /// The length of the prefix, if a `*` at its end is the only wildcard.
+    /// For a pattern of the form `prefix*` without other wildcards, the length of the prefix.
     prefix: Option<usize>,
 }
 
-/// The first eight bytes as a number.
+/// Packs the first eight bytes of `name` into a little-endian integer, padded with zeros.
 fn head(name: &[u8]) -> u64 {
     match name.first_chunk() {
         Some(first) => u64::from_le_bytes(*first),
@@ -79,7 +79,7 @@ pub(super) struct Selector {
     pub(crate) commands: Permitted,
     keys: Patterns,
     channels: Patterns,
-    /// `None` permits all databases.
+    /// The permitted databases; `None` permits all.
     databases: Option<BTreeSet<i64>>,
 }
 
@@ -157,7 +157,7 @@ impl Selector {
         Ok(())
     }
 
-    /// The fast path for a call with one key. If it returns false, [`Selector::check`] decides.
+    /// Checks a single-key call on a fast path. True means permitted; false means that the full ACL check is needed.
     #[inline]
     pub(crate) fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
         needs.one_key.is_some_and(|(at, rights)| {
@@ -240,7 +240,7 @@ impl Selector {
             let front: &[u8] = match pattern.rights {
                 READ => b"%R~",
                 WRITE => b"%W~",
-                // No pattern may follow `~*`.
+                // Write `%RW~*` instead of `~*`, because the ACL parser rejects further patterns after `~*`.
                 _ if pattern.text == b"*" && patterns.len() > 1 => b"%RW~",
                 _ => b"~",
             };
@@ -342,7 +342,7 @@ fn databases(list: &[u8]) -> Result<BTreeSet<i64>, RuleError> {
     list.split(|byte| *byte == b',').map(number).collect()
 }
 
-/// The error is the position of the first key that no pattern permits.
+/// Checks a call's keys against ACL patterns. The error is the argument position of the first denied key.
 fn check_keys(patterns: &[Pattern], call: &Call) -> Result<(), usize> {
     let mut keys = call.spec.keys.positions(call.args).into_iter().enumerate();
     keys.find(|(nth, at)| !any_fits(patterns, call.arg(*at), rights_for_key(call, *nth)))

@@ -1,4 +1,4 @@
-//! A user: whether it may log in, with which passwords, and its selectors.
+//! An ACL user: its enabled flag, passwords and permission selectors.
 
 use bytes::Bytes;
 use subtle::{Choice, ConstantTimeEq};
@@ -12,12 +12,11 @@ use crate::commands::core::denial::{Denial, DenialReason};
 use crate::commands::{Call, Prefixed};
 use crate::resp::{Reply, inline};
 
-/// An ACL user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     enabled: bool,
     sanitizes: bool,
-    /// `None` accepts any password (`nopass`).
+    /// The hashes of the valid passwords; `None` accepts any password (`nopass`).
     passwords: Option<Vec<PasswordHash>>,
     root: Selector,
     selectors: Vec<Selector>,
@@ -266,7 +265,7 @@ impl User {
             let mut selector = Selector::new(false);
             for rule in rules {
                 match (selector.apply(rule), rule) {
-                    // Keep unknown names, but fail on revoking an unknown category: it may include known commands.
+                    // Keep rules with unknown names, except `-@category`: an unknown category may include known commands.
                     (Err(RuleError::Unknown), [sign, name @ ..]) if !rule.starts_with(b"-@") => {
                         selector.commands.note(*sign == b'+', name.to_vec());
                     }

@@ -18,7 +18,7 @@ use crate::commands::core::session::DEFAULT_USER;
 
 const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
 
-/// Users by their names, as a file declares them.
+/// The users that an ACL or configuration file declares, by name.
 pub type Declared = BTreeMap<Bytes, User>;
 
 /// A user, and how many times a user of that name has been deleted.
@@ -35,13 +35,13 @@ pub struct Users {
 
 struct Table {
     records: BTreeMap<Bytes, UserRecord>,
-    /// The users that result from the records. Always includes `default`.
+    /// The effective users, decoded from the replicated records. Always includes `default`.
     accounts: BTreeMap<Bytes, Account>,
     /// The local password of `default`, used while its replicated record has no password.
     requirepass: Option<PasswordHash>,
-    /// The exclusive or of the hashes of all records.
+    /// The XOR of the hashes of all user records, for comparison between nodes.
     digest: u128,
-    /// The size of all records, encoded.
+    /// The total encoded size of all user records.
     bytes: usize,
     unstored: BTreeSet<Bytes>,
     unsent: BTreeSet<Bytes>,
@@ -179,8 +179,8 @@ impl Users {
 
     /// Restores user records from a backup. With `replace`, they overwrite the current users.
     ///
-    /// Without `replace`, the records merge like a peer's, which preserves later changes. `default` and unrelated users of the
-    /// same name are skipped, because a merge would lock their clients out.
+    /// Without `replace`, the backup's users are merged with the current ones, which preserves later changes. `default` and
+    /// independently created users of the same name are skipped, because a merge would lock their clients out.
     pub fn restore(&self, records: &[UserRecord], replace: bool) -> RestoredNames {
         let mut saved = BTreeMap::new();
         for record in records {
@@ -230,7 +230,7 @@ impl Users {
         self.table.lock().records.values().cloned().collect()
     }
 
-    /// The records that were written here since the last call.
+    /// Returns the user records changed on this node since the last call, which must be sent to peers.
     pub(crate) fn take_unsent(&self) -> Vec<UserRecord> {
         let mut table = self.table.lock();
         std::mem::take(&mut table.unsent)
@@ -239,7 +239,7 @@ impl Users {
             .collect()
     }
 
-    /// Passes `store` the records changed since its last success, or every record if `all` is set. Calls are serialized.
+    /// Persists the unsaved user records, or all of them if `all` is set, through the callback `store`. Calls are serialized.
     pub fn store<T, E>(
         &self,
         all: bool,

@@ -102,7 +102,6 @@ impl Overflow {
     }
 }
 
-/// The operation on a bit field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FieldOperation {
     Get,

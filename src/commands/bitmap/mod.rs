@@ -214,7 +214,6 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Int(behind.unwrap_or(-1)))
 }
 
-/// A bitwise operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     And,
@@ -277,7 +276,7 @@ impl Operation {
     }
 }
 
-/// Combines each of `texts` into `out`, which must be at least as long.
+/// Folds each string of `texts` into `out`, byte by byte with `combine`. `out` must be as long as the longest string.
 fn fold_into(out: &mut [u8], texts: &[Bytes], combine: impl Fn(u8, u8) -> u8) {
     for text in texts {
         let (shared, rest) = out.split_at_mut(text.len());

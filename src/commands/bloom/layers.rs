@@ -20,7 +20,8 @@ use crate::model::{Element, Fault, Visible};
 use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
 use crate::rdb::write::EncodedValue;
 
-/// An addition rewrites one block for each hash, so blocks are small. Part of the stored format.
+/// Bytes per stored block of a Bloom filter. Small, because each added item rewrites one block per hash. Part of the stored
+/// format.
 pub(super) const BLOCK_BYTES: usize = 256;
 
 /// The row name prefix of bit blocks.
@@ -32,7 +33,8 @@ pub(super) type Block = [u8; BLOCK_BYTES];
 
 #[derive(Clone)]
 pub(super) struct Layer {
-    /// Index, capacity and parameter hash. Among concurrently created layers, the largest sorts last and receives new items.
+    /// The sub-filter's index, capacity and parameter hash. Of sub-filters created concurrently, the largest sorts last and
+    /// receives new items.
     id: [u8; ID_BYTES],
     pub(crate) scaling: BloomScaling,
     pub(crate) shape: BloomLayer,
@@ -112,7 +114,7 @@ pub(super) fn header_of(layers: &[Layer]) -> Option<BloomHeader> {
     })
 }
 
-/// ORs all siblings of a block into `bits`, which begin at block `first` of its layer.
+/// ORs all siblings of a stored Bloom filter block into the bit array `bits`, which starts at block number `first`.
 pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8]) -> Option<()> {
     let number = u32::from_be_bytes(*row.name.last_chunk()?) as usize;
     let bits = bits.get_mut(number.checked_sub(first)? * BLOCK_BYTES..)?;
@@ -145,7 +147,7 @@ impl BloomEncoder {
         }
         read_layer(&mut self.layers, row, now)?;
         if let Some(layer) = self.layers.get(self.arrays.len()) {
-            // A sparse filter can expand to gigabytes, which are copied once more, so check the available memory.
+            // A few stored rows can expand to a bit array of gigabytes, which encoding then copies, so check the free memory.
             let (mut array, bytes) = (Vec::new(), layer.shape.bytes as usize);
             self.bytes += bytes;
             HEADROOM.check(self.bytes + bytes)?;
@@ -158,7 +160,7 @@ impl BloomEncoder {
         Ok(())
     }
 
-    /// Returns `None` if the filter has no layer.
+    /// Returns the Bloom filter as an RDB value, or `None` if it has no sub-filter.
     pub(crate) fn finish(self) -> Option<EncodedValue> {
         Some(EncodedValue::bloom(
             &header_of(&self.layers)?,

@@ -23,7 +23,7 @@ pub(super) const BAD_CHUNK: &str = "ERR received bad data";
 /// Maximum size of a `BF.SCANDUMP` reply, as in Redis.
 const CHUNK_BYTES: usize = 16 << 20;
 
-/// The index of a layer, and the number of a block in it.
+/// Identifies a block of a Bloom filter's bits: (sub-filter index, block number).
 type BlockId = (usize, usize);
 
 pub(super) enum Insertion {
@@ -33,7 +33,7 @@ pub(super) enum Insertion {
     CannotGrow,
 }
 
-/// A filter opened for one command. It has no layers if the key does not exist.
+/// A Bloom filter opened for one command. It has no sub-filters (layers) if the key does not exist.
 pub(super) struct Filter<'a, L> {
     reader: &'a mut L,
     key: &'a [u8],
@@ -41,7 +41,7 @@ pub(super) struct Filter<'a, L> {
     layers: Vec<Layer>,
     blocks: BTreeMap<BlockId, Block>,
     changed_blocks: BTreeSet<BlockId>,
-    /// Maps the index of each changed layer to its number of new items.
+    /// The number of items that this command added to each changed sub-filter, by sub-filter index.
     changed_layers: BTreeMap<usize, i64>,
     growth: Growth,
 }
@@ -51,7 +51,7 @@ fn hash(item: &[u8]) -> [u64; 2] {
     [first, murmur64(item, first)]
 }
 
-/// The bits of an item, each as block, byte and mask.
+/// Yields the Bloom filter bits for an item's two hashes, each as (block number, byte offset, bit mask).
 fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (usize, usize, u8)> {
     (0..u64::from(shape.hashes)).map(move |nth| {
         let bit = first.wrapping_add(nth.wrapping_mul(step)) % shape.modulus();
@@ -91,7 +91,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         Ok(self.find(hash(item))?.is_some())
     }
 
-    /// Returns the chunk at `offset` in the concatenated layers, or `None` at the end.
+    /// Returns the `BF.SCANDUMP` chunk at byte `offset` of the filter's concatenated bit arrays, or `None` at the end.
     pub(crate) fn chunk(&mut self, offset: u64) -> Result<Option<Bytes>, Fault> {
         let Some(((at, start), held)) = self.locate(offset).zip(self.held) else {
             return Ok(None);
@@ -115,7 +115,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         Ok(Some(Bytes::from(bits).slice(start % BLOCK_BYTES..)))
     }
 
-    /// Converts an offset in the concatenated layers to (layer index, offset in that layer).
+    /// Converts a byte offset in the filter's concatenated bit arrays to (sub-filter index, offset in that sub-filter).
     fn locate(&self, mut offset: u64) -> Option<(usize, usize)> {
         for (at, layer) in self.layers.iter().enumerate() {
             if offset < layer.shape.bytes {
@@ -126,7 +126,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         None
     }
 
-    /// The newest layer that has all bits of an item.
+    /// Returns the index of the newest sub-filter that may contain the item with these hashes.
     fn find(&mut self, hash: [u64; 2]) -> Result<Option<usize>, Fault> {
         'layers: for at in (0..self.layers.len()).rev() {
             for (number, byte, mask) in bits_of(self.layers[at].shape, hash) {
@@ -242,7 +242,7 @@ impl Filter<'_, Draft<'_>> {
         Ok(())
     }
 
-    /// Writes the changes. A layer's parameters are rewritten with its bits, so that both survive a concurrent deletion.
+    /// Saves the Bloom filter. A changed sub-filter's parameters are rewritten too, so that they survive a concurrent `DEL`.
     pub(crate) fn save(mut self) -> Result<(), CommandError> {
         check_members(self.reader)?;
         for (at, added) in std::mem::take(&mut self.changed_layers) {

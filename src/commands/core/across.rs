@@ -15,9 +15,9 @@ pub(crate) enum Across {
 /// How the per-partition replies of a split command are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Combine {
-    /// Integers are added.
+    /// The partitions' integer replies are summed.
     Sum,
-    /// Arrays with one element per key are put in the order of the keys.
+    /// Each partition returns one element per key, and the elements are merged in the order of the command's keys.
     Interleave,
     /// `OK` if all replies are `OK`, otherwise the first other reply.
     AllOk,
@@ -32,7 +32,7 @@ pub(crate) enum Operation {
     Diff,
 }
 
-/// How an [`Across::Gather`] command is broken down into single-key commands.
+/// How a command whose keys span partitions is broken down into single-key commands, if it cannot run atomically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyByKey {
     /// Not applicable: the command has one key, is split by partition, or does not access rows.
@@ -41,7 +41,7 @@ pub(crate) enum KeyByKey {
     Read,
     /// Copies the key, then removes the source.
     Rename,
-    /// Like `Rename`, unless the target exists.
+    /// Copies the key and then removes the source, unless the target exists (`RENAMENX`).
     RenameIfAbsent,
     /// Checks that no key exists, then sets all.
     SetAllIfNone,
@@ -53,7 +53,7 @@ pub(crate) enum KeyByKey {
     StoreSet(Operation),
     /// Counts the members of an intersection. The inputs are sets or collections of the given type.
     CountCommon(Kind),
-    /// Stores members of sorted sets in the first key.
+    /// Computes a sorted set from the source keys, and stores it in the first key, as `ZUNIONSTORE` does.
     StoreSorted,
     /// Stores the result of a geo search in the first key.
     StorePlaces,
@@ -63,12 +63,12 @@ pub(crate) enum KeyByKey {
     BitOperation,
     /// Merges HyperLogLogs into the first key.
     MergeCounts,
-    /// Sorts, and reads the keys that patterns name.
+    /// Runs `SORT`, fetching the keys that its `BY` and `GET` patterns name.
     Sort,
     /// Moves an element from one list to another.
     MoveElement,
     /// Reads each stream at its own coordinator.
     ReadStreams,
-    /// Tries the keys in order until one has an element. The command must declare `waits`.
+    /// Tries the keys in order until one has an element, as `BLPOP` does. The command must set `Spec::waits`.
     FirstOf,
 }

@@ -6,7 +6,8 @@ pub(super) const fn arity_of(syntax: &str) -> i16 {
     if allows_more { -1 - least } else { 1 + least }
 }
 
-/// Consumes the syntax through the next unmatched bracket. Returns the fewest arguments that it allows, and whether it allows more.
+/// Consumes a command's syntax string up to the closing bracket of the current group. Returns the group's minimum argument count,
+/// and whether it accepts more.
 const fn measure(syntax: &mut &[u8]) -> (i16, bool) {
     let (mut least, mut allows_more, mut in_word) = (0, false, false);
     while let [byte, rest @ ..] = *syntax {
@@ -19,7 +20,7 @@ const fn measure(syntax: &mut &[u8]) -> (i16, bool) {
             }
             b'<' => {
                 let (inner, more) = measure(syntax);
-                // A choice among optional parts still needs one of them.
+                // A required choice `<...>` takes at least one argument, even if each alternative is optional.
                 least += if inner == 0 { 1 } else { inner };
                 allows_more |= more;
             }

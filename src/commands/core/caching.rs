@@ -26,15 +26,14 @@ pub enum TrackingMode {
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Debug)]
 pub struct TrackingOptions {
-    /// Which keys are tracked.
     pub mode: TrackingMode,
-    /// Empty unless the mode is broadcast.
+    /// The key prefixes to track in `BCAST` mode; empty in other modes.
     pub prefixes: BTreeSet<Bytes>,
     /// Whether to suppress invalidations for the client's own writes.
     pub no_loop: bool,
-    /// The source of [`TrackingOptions::writer`]; starts at a random value.
+    /// The counter behind the id that tags this client's writes. It starts at a random value.
     pub writer_number: AtomicU64,
-    /// The connection that receives the invalidations instead.
+    /// The id of the connection that receives this client's invalidations (`REDIRECT`).
     pub redirect: Option<u64>,
     /// Set when an invalidation finds the `REDIRECT` target closed.
     pub redirect_broken: AtomicBool,
@@ -55,13 +54,13 @@ impl TrackingOptions {
 /// The state of a connection with tracking on.
 #[derive(Debug, Clone)]
 pub struct ClientTracking {
-    /// Replaced by each `CLIENT TRACKING ON`.
+    /// The options of the latest `CLIENT TRACKING ON`.
     pub options: Arc<TrackingOptions>,
     /// Whether `CLIENT CACHING` applies to the present command or transaction.
     pub(crate) caching: bool,
-    /// Whether the last command has used up `caching`.
+    /// Whether the previous command consumed the one-shot `CLIENT CACHING` flag.
     pub(crate) is_caching_spent: bool,
-    /// Whether all members supported tracking when the present command began.
+    /// Whether all cluster members supported client tracking when the current command began.
     pub(crate) is_supported: bool,
 }
 

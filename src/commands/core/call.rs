@@ -42,7 +42,6 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The keys, in order.
     pub fn keys(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let args = self.args;
         self.spec
@@ -53,7 +52,6 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Parses `arg` as an integer.
 pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }

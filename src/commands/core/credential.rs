@@ -24,7 +24,6 @@ pub enum Credential {
 pub struct PasswordHash(pub(in crate::commands) [u8; 64]);
 
 impl PasswordHash {
-    /// Hashes a password.
     pub fn of(password: &[u8]) -> PasswordHash {
         let mut digits = [0; 64];
         for (pair, byte) in digits
@@ -38,7 +37,6 @@ impl PasswordHash {
         PasswordHash(digits)
     }
 
-    /// Returns the hexadecimal digits.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -55,9 +53,9 @@ impl fmt::Debug for PasswordHash {
 pub struct Login {
     /// The user's rights; `None` if unrestricted.
     pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
-    /// How often a user of this name had been removed before the login.
+    /// How many times a user of this name had been deleted at login. A different count later means that the user was deleted.
     pub(crate) removals: u64,
-    /// The user table's generation at the last lookup.
+    /// The ACL user table's change counter when the rights were cached.
     pub(in crate::commands) generation: u64,
 }
 

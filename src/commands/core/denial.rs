@@ -4,19 +4,19 @@ use bytes::Bytes;
 
 use super::spec::Spec;
 
-/// The right that was missing. If several selectors deny a call, the greatest reason is reported,
-/// because that selector came closest to permitting it.
+/// The reason for an ACL denial. If several selectors deny a call, the variant declared last is reported, because its selector
+/// came closest to permitting the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
-    /// The right to a database.
+    /// The user may not access the database.
     Database,
-    /// The right to the command.
+    /// The user may not run the command.
     Command,
-    /// The right to a key.
+    /// The user may not access a key.
     Key,
-    /// The right to a channel.
+    /// The user may not access a Pub/Sub channel.
     Channel,
-    /// The right to read all keys, which `SORT` needs for its patterns.
+    /// The user may not read all keys, which the `BY` and `GET` patterns of `SORT` require.
     UnnamedKeys,
     /// Authentication failed.
     Auth,

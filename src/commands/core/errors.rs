@@ -14,7 +14,7 @@ use crate::memory::NoHeadroom;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 
-/// The error for a payload whose value cannot be read.
+/// The error for a `RESTORE` payload whose value cannot be decoded.
 pub(crate) const BAD_FORMAT: &str = "ERR Bad data format";
 
 /// Why a command was refused.
@@ -22,13 +22,12 @@ pub(crate) const BAD_FORMAT: &str = "ERR Bad data format";
 pub enum CommandError {
     /// The error message, including its code (`ERR syntax error`).
     Refused(Cow<'static, str>),
-    /// Like `Refused`, with a typed cause that the coordinator or server can act on.
+    /// An error message with a typed cause, on which the coordinator or server can act.
     Hindered(Obstacle, Cow<'static, str>),
     /// Rows could not be read or changed, through no fault of the command.
     Fault(Fault),
 }
 
-/// A command's result.
 pub type Answer = Result<Reply, CommandError>;
 
 impl CommandError {
@@ -129,7 +128,7 @@ pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
 
-/// Returns the error for an out-of-range expiry time. `name` has the same form as in [`wrong_arity`].
+/// Returns the error for an out-of-range expiry time. `name` is the command's name.
 pub(crate) fn invalid_expire(name: &str) -> CommandError {
     format!(
         "ERR invalid expire time in '{}' command",
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_worded_as_in_redis() {
+    fn invalid_command_errors_are_worded_as_in_redis() {
         assert_eq!(
             refusal("foo a b"),
             "ERR unknown command 'foo', with args beginning with: 'a' 'b' "

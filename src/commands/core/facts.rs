@@ -22,7 +22,7 @@ pub struct Facts {
     pub(crate) stats: StatsFacts,
     pub(crate) replication: ReplicationFacts,
     pub(crate) cpu: CpuFacts,
-    /// Commands that were called, in the order of their names.
+    /// The statistics of each command that has been called, sorted by name.
     pub commands: Vec<CommandFacts>,
     /// The number of replies per error code (`ERR`, `WRONGTYPE`), sorted by code.
     pub errors: Vec<(String, u64)>,
@@ -37,7 +37,7 @@ pub struct Facts {
 pub(crate) struct EvictionFacts {
     /// `maxmemory-policy`; `None` for `noeviction`.
     pub(crate) policy: Option<String>,
-    /// Bytes of data.
+    /// The size of the node's stored data, in bytes.
     pub(crate) data: u64,
     /// `max-data` in bytes, or less on a nearly full disk; 0 for no bound.
     pub(crate) bound: u64,
@@ -52,17 +52,17 @@ impl EvictionFacts {
     }
 }
 
-/// Other servers that get data from this node.
+/// Statistics of the Redis replicas and `MIGRATE` targets that receive data from this node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplicationFacts {
-    /// Replicas, and tools that act as one.
+    /// The connected Redis replicas, including tools that use the replication protocol.
     pub(crate) followers: Vec<FollowerFacts>,
-    /// Unused connections that `MIGRATE` keeps.
+    /// The number of idle connections that `MIGRATE` has cached for reuse.
     pub(crate) migrate_sockets: usize,
 }
 
 impl ReplicationFacts {
-    /// Returns the single replication offset that Redis tools expect: the largest among the followers' separate streams.
+    /// Returns the single replication offset that Redis tools expect: the most bytes sent to any Redis replica.
     pub(crate) fn offset(&self) -> u64 {
         self.followers
             .iter()
@@ -132,7 +132,7 @@ pub struct ClusterFacts {
 /// A node as shown to Redis Cluster clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNode {
-    /// 40 hex digits.
+    /// The Redis Cluster node id: 40 hex digits.
     pub id: String,
     pub name: String,
     /// The host for clients; empty means the host that the client is already connected to.
@@ -151,9 +151,9 @@ pub struct ClusterNode {
 /// The cluster as one Sentinel client sees it.
 #[derive(Debug, Clone, Default)]
 pub struct SentinelFacts {
-    /// The names of the master.
+    /// The master names that Sentinel clients can ask for.
     pub names: Vec<String>,
-    /// Whether `SENTINEL MASTERS` shows `names` to this client.
+    /// Whether this client may list the master names with `SENTINEL MASTERS`.
     pub lists_names: bool,
     /// The nodes with a port that this client can use.
     pub nodes: Vec<SentinelNode>,
@@ -165,12 +165,12 @@ pub struct SentinelFacts {
 /// One node, as a Sentinel client sees it.
 #[derive(Debug, Clone)]
 pub struct SentinelNode {
-    /// 40 hex digits.
+    /// The node id reported to Sentinel clients: 40 hex digits.
     pub id: String,
     pub host: String,
     /// The port for data commands.
     pub port: u16,
-    /// The node's port for Sentinel queries, of the same kind as the one that the client is connected to.
+    /// The node's `sentinel-port` if the client is connected to a Sentinel port, and otherwise the node's data port.
     pub(crate) sentinel_port: Option<u16>,
     pub(crate) is_up: bool,
     /// Whether the node is announced as the master.
@@ -201,9 +201,9 @@ pub struct ClientsFacts {
 pub(crate) struct MemoryFacts {
     /// Bytes currently allocated.
     pub(crate) used: u64,
-    /// The highest value of `used`.
+    /// The highest number of bytes allocated so far.
     pub(crate) peak: u64,
-    /// Allocated when the node was ready to accept connections.
+    /// Bytes allocated at the end of startup.
     pub(crate) startup: u64,
     /// Resident set size, as reported by the kernel.
     pub(crate) rss: u64,
@@ -213,7 +213,7 @@ pub(crate) struct MemoryFacts {
     pub(crate) resident: u64,
     /// Total memory of the machine or its control group.
     pub(crate) total_system: u64,
-    /// The limit in effect: never 0, since dashboards divide by it.
+    /// The effective `maxmemory`. Never 0, because dashboards divide by it.
     pub(crate) limit: u64,
     /// Bytes in client buffers.
     pub(crate) clients: u64,
@@ -239,7 +239,7 @@ pub(crate) struct PersistenceFacts {
     pub(crate) unsynced_changes: u64,
     /// The last time at which all writes were known to be on disk, in seconds since the epoch.
     pub(crate) last_sync_s: u64,
-    /// The last write or sync did not fail.
+    /// Whether the last disk write or sync succeeded.
     pub(crate) writable: bool,
     /// Bytes on disk.
     pub(crate) disk_bytes: u64,
@@ -249,7 +249,6 @@ pub(crate) struct PersistenceFacts {
     pub(crate) delayed_syncs: u64,
 }
 
-/// Activity counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatsFacts {
     /// Connections accepted.
@@ -335,7 +334,7 @@ pub struct ClientFacts {
     pub(crate) fd: i64,
     /// Seconds since the connection was accepted.
     pub(crate) age_s: u64,
-    /// Seconds since its last command.
+    /// Seconds since the client's last command.
     pub(crate) idle_s: u64,
     /// Whether the client is waiting in a blocking command.
     pub blocked: bool,
@@ -389,7 +388,6 @@ pub struct SlowEntry {
     pub args: Vec<Bytes>,
     /// `host:port` of the client.
     pub(crate) addr: String,
-    /// The client's name.
     pub name: Bytes,
     /// The command's trace, if one was kept.
     pub steps: Vec<TracedStep>,
@@ -400,7 +398,6 @@ pub struct SlowEntry {
 pub struct TracedStep {
     /// Microseconds since the command arrived.
     pub(crate) at_us: u64,
-    /// The node's name.
     pub node: String,
     /// A readable description of the step.
     pub what: String,
@@ -427,7 +424,7 @@ pub struct Histogram {
     pub(crate) cumulative: Vec<(u64, u64)>,
 }
 
-/// The size of the tracking table.
+/// The size of the table that tracks keys for client-side caching.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrackingFacts {
     /// Clients with tracking on.

@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use crate::resp::Reply;
 
-/// A property of a command that Redis has no flag for. Clients never see marks.
+/// An internal command flag, for a property that Redis' flags do not cover. Clients never see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mark {
     /// `CLIENT PAUSE` and read-only scripts treat the command as a write, although it lacks the `write` flag.
     CountsAsWrite,
-    /// The command rewrites existing members so that they survive a concurrent removal. Clients do not see the rewrite as a
-    /// change.
+    /// The command rewrites collection members that already exist, as `SADD` does, so that they survive a concurrent removal.
+    /// Clients do not see the rewrite as a change.
     MayAddNothing,
     /// Unless it adds or removes entries, the command writes only stream metadata and consumer groups, which `WATCH` ignores.
     Bookkeeping,
@@ -32,13 +32,13 @@ pub enum Mark {
     ChangesTracking,
     /// Ends a `CLIENT PAUSE`.
     Unpauses,
-    /// Starts a pause, and therefore waits for an active pause to end.
+    /// The command pauses clients, and must itself wait until any active pause ends.
     Pauses,
     /// Resets the connection, which ends `MONITOR`.
     Resets,
     /// The first argument selects the connection's database.
     SelectsDb,
-    /// If the command closes the connection, the node is shutting down.
+    /// The command shuts down the node (`SHUTDOWN`). It signals success by closing the connection.
     StopsNode,
     /// Wraps another command and traces it.
     Traces,
@@ -64,7 +64,7 @@ pub(crate) enum InScript {
     Runs,
     /// The handler runs, but a node that reports Redis version 7.2 rejects the `BLOCK` option.
     RefusesBlock,
-    /// Returns this reply instead of waiting for replicas.
+    /// In a script, the command (`WAIT`, `WAITAOF`) returns this reply immediately instead of waiting for replicas.
     DoesNotWait(fn() -> Reply),
     Publishes,
     PublishesToShard,
@@ -72,7 +72,7 @@ pub(crate) enum InScript {
     Echoes,
     /// Returns the time, which is frozen during a single-partition script.
     Time,
-    /// Selects a database. A script that runs over a draft continues only if the draft can access that database.
+    /// `SELECT` in a script. If the script's draft does not cover the new database, the script cannot continue in that draft.
     Selects,
 }
 

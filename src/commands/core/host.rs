@@ -69,7 +69,7 @@ pub trait Host: Send + Sync {
     /// Whether this node has a connection with this id.
     fn has_client(&self, id: u64) -> bool;
 
-    /// Closes these connections immediately. The caller must close its own connection separately.
+    /// Closes the clients with these ids immediately. The connection that runs the command must be closed separately.
     fn kill(&self, clients: &[u64]);
 
     /// Pauses commands, replacing any earlier pause; `None` resumes them.
@@ -108,7 +108,7 @@ pub trait Host: Send + Sync {
     /// Writes the settings into the file that the node was started with.
     fn config_rewrite(&self) -> Result<(), String>;
 
-    /// Resets the counters in [`Facts`].
+    /// Resets the statistics counters, for `CONFIG RESETSTAT`.
     fn reset_stats(&self);
 
     /// Returns the current topology for Redis Cluster clients.
@@ -163,7 +163,6 @@ pub trait Host: Send + Sync {
 pub struct Pause {
     /// End time, in milliseconds since the epoch.
     pub(crate) until_ms: u64,
-    /// Which commands wait.
     pub holds: PauseScope,
 }
 
@@ -171,16 +170,16 @@ pub struct Pause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PauseScope {
     Writes,
-    /// All except connection commands, so that clients can still `PING` and end the pause.
+    /// Pauses all commands except connection commands, so that clients can still `PING` and `CLIENT UNPAUSE`.
     Most,
-    /// All commands, which simulates a sleeping node.
+    /// Pauses all commands, to simulate a sleeping node (`DEBUG SLEEP`).
     All,
 }
 
 impl Pause {
     /// Returns whether the pause delays a command. As in Redis, publishing and `PFCOUNT` count as writes.
     pub fn holds(&self, spec: &Spec) -> bool {
-        // A new pause must wait for an active full pause to end; otherwise it would extend that pause.
+        // Connection commands bypass a pause, except those that start a pause: they would extend the active one.
         let goes_on = spec.group == Group::Connection && !spec.has(Mark::Pauses);
         match self.holds {
             PauseScope::Writes => !goes_on && spec.counts_as_write(),
@@ -206,7 +205,7 @@ pub enum AclCommand {
 /// A form of `COMMAND`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandQuery {
-    /// `COMMAND`
+    /// `COMMAND` without a subcommand, which describes all commands.
     All,
     Count,
     Docs,

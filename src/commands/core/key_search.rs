@@ -9,9 +9,9 @@ pub enum KeySearch {
     Counted(usize, usize),
     /// One key after a keyword. The search for the keyword starts at the given position.
     After(&'static str, i64),
-    /// All arguments after a keyword. A negative start position searches backwards.
+    /// All arguments after the keyword are keys. The keyword is searched from the given position, backwards if negative.
     AllAfter(&'static str, i64),
-    /// The first half of the arguments after a keyword.
+    /// The first half of the arguments after the keyword are keys, as in `XREAD ... STREAMS`.
     HalfAfter(&'static str, i64),
     /// Clients must use `COMMAND GETKEYS`.
     Unknown,

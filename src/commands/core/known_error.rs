@@ -15,7 +15,7 @@ pub enum KnownError {
     ChangeUnderWay,
     /// The named backup does not exist on the node.
     NoBackup,
-    /// A partial restore finds no intact file.
+    /// Every file of the backup to restore is damaged.
     AllDamaged,
 }
 
@@ -40,7 +40,7 @@ impl KnownError {
         })
     }
 
-    /// The text, without the code `ERR`.
+    /// Formats the error message with `detail`, without the `ERR` prefix.
     pub fn text(self, detail: impl Display) -> String {
         self.wording().with(detail)
     }
@@ -60,7 +60,7 @@ mod tests {
 
     /// The texts must not change, because the CLI and nodes interoperate with those of 0.2.0.
     #[test]
-    fn released_error_texts_round_trip_unchanged() {
+    fn error_texts_of_earlier_releases_are_formatted_and_parsed_unchanged() {
         let released = [
             "ERR syntax error",
             "ERR wrong number of arguments for '7' command",

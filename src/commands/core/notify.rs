@@ -19,28 +19,28 @@ pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
 /// The keyspace events of a write. `new`, `expired` and `del` are derived from the change itself.
 #[derive(Debug, Clone, Copy)]
 pub enum Events {
-    /// The command writes a whole value. If it deletes the key, only `del` is sent.
+    /// The event name of a command that writes a whole value. If the command deletes the key, only `del` is sent.
     Writes(&'static str),
-    /// Like `Writes`, but always in the list event class.
+    /// The event name of a command that writes a whole list. The event has the list class, whatever the command's family.
     WritesList(&'static str),
-    /// Like `Writes`, but the event name depends on the call. The command keeps the expiry by default; removing it adds
-    /// `persist`.
+    /// Computes the event name of a command that rewrites a value and normally keeps its expiry. If the command removes the
+    /// expiry, `persist` is also sent.
     Amends(fn(&Call) -> &'static str),
-    /// The command changes elements. If it deletes the key, `del` follows this event.
+    /// The event name of a command that changes collection elements. If the key is deleted as a result, `del` follows.
     Edits(&'static str),
-    /// Like `Edits`, with names that depend on the call, the change and the time.
+    /// Computes the event names of a collection command from the call, the key's change and the current time.
     Computed(fn(&Call, &Became, u64) -> EventNames),
-    /// Like `Computed`, with the fields for subkey notifications. An event without fields is not sent.
+    /// Computes event names with the affected hash fields, for subkey notifications. An event without fields is not sent.
     Fields(fn(&Call, &Became, u64) -> FieldEvents),
     /// The command moves a key: (source event, target event).
     Moves(&'static str, &'static str),
-    /// Sends `expire` or `persist`.
+    /// The command changes a key's expiry, and causes the event `expire` or `persist`.
     Expiry,
-    /// Sends `evicted` instead of `del`.
+    /// The command evicts a key, and causes the event `evicted` instead of `del`.
     Evicts,
-    /// An internal part of another command, whose coordinator sends the events.
+    /// The command has no keyspace event of its own, for example because it runs as part of another command.
     Inner,
-    /// Like `Inner`, but sends `del` itself, because only the key's node knows whether the key existed.
+    /// An internal command that stores another's result. It sends `del`, because only its node knows whether the key existed.
     StoringInner,
 }
 

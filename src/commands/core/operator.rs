@@ -23,16 +23,16 @@ pub enum OperatorRequest {
     SyncNow(SyncScope),
     /// Report the keys most accessed recently by this node's clients.
     Hot,
-    /// This many of the latest slow commands, with their traces if those were kept.
+    /// Report this many of the latest slow commands, with any recorded traces.
     Slow(usize),
-    /// Coordinators and their terms: one partition, or all that this node owns.
+    /// Report the coordinator and term of one partition or, with `None`, of all partitions that this node owns.
     Terms(Option<Partition>),
-    /// The state of the scrub, and what is damaged.
+    /// Report the progress of the scrub (the integrity check of stored data), and any damage found.
     Scrub {
         /// Start a scrub instead of reporting the state.
         now: bool,
     },
-    /// The state of backups.
+    /// Report the status of this node's backups.
     Backups,
     /// Write this node's data to a backup of this name.
     Backup(String),
@@ -49,10 +49,10 @@ pub enum OperatorRequest {
 /// A subcommand of `HOTKEYS`.
 #[derive(Debug)]
 pub enum HotkeysRequest {
-    /// Carries any parse error, because the "already running" error takes precedence.
+    /// `HOTKEYS START` with its options. A parse error is deferred, because the "already running" error takes precedence.
     Start(Result<HotkeysOptions, CommandError>),
     Stop,
-    /// `GET`, with the slots to show if none were selected.
+    /// `HOTKEYS GET`, with the hash slots to report if `HOTKEYS START` selected none.
     Get(BTreeSet<u16>),
     Reset,
 }
@@ -60,7 +60,7 @@ pub enum HotkeysRequest {
 /// The options of `HOTKEYS START`.
 #[derive(Debug)]
 pub struct HotkeysOptions {
-    /// Whether keys are ranked by time.
+    /// Whether hot keys are ranked by command execution time.
     pub(crate) cpu: bool,
     /// Whether keys are ranked by network traffic.
     pub net: bool,
@@ -77,7 +77,6 @@ pub struct HotkeysOptions {
 /// The parameters of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restore {
-    /// The backup's name.
     pub name: String,
     pub(crate) how: Return,
     /// Continue even if files are missing or damaged.
@@ -89,13 +88,12 @@ pub struct Restore {
 /// The result of restoring users or function libraries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoredNames {
-    /// The number added or changed.
+    /// The number of users or function libraries that the restore added or changed.
     pub written: u64,
     /// The names of users or libraries that still differ from the backup.
     pub(crate) skipped: Vec<Bytes>,
 }
 
-/// The restore mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Return {
     /// Merge with the original causal history, as from a replica. Data deleted since the backup stays deleted.
@@ -122,7 +120,7 @@ pub enum SyncScope {
 /// An edit to the next cluster layout. Nodes are identified by id or name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LayoutEdit {
-    /// Makes a member own data, or changes its share. Weight and zone default to the member's own.
+    /// Gives a member a share of the data, or changes that share. An omitted weight or zone keeps the member's current value.
     Join {
         node: String,
         /// The relative share of the data. With 0, the node hands over its data but remains a member.
@@ -144,9 +142,9 @@ pub enum LayoutEdit {
     },
     /// Sets the replication factor of one database, or the default.
     Replicas {
-        /// `None` resets the database to the default replication factor.
+        /// The new replication factor; `None` resets the database to the default.
         replicas: Option<u8>,
-        /// `None` sets the default for all databases.
+        /// The database whose replication factor changes; `None` changes the default for all databases.
         db: Option<Db>,
     },
 }
@@ -158,7 +156,7 @@ pub enum OfLayout {
     Show,
     /// Preview the data movement of this edit or, with `None`, of all staged edits.
     Plan(Option<LayoutEdit>),
-    /// Stage an edit, and commit it immediately if the flag is set.
+    /// Stage a layout edit. If the boolean is true, also commit it immediately.
     Change(LayoutEdit, bool),
     /// Commit all staged changes.
     Commit,

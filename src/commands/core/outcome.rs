@@ -1,8 +1,8 @@
 //! Command outcomes: done, not done or unknown. Retries depend on the outcome, never on the reply, because a script can return
 //! any text.
 //!
-//! One table maps each outcome to its wire number and client error. Nodes of 0.2.0 send only the error, which
-//! [`CommandOutcome::of_released`] maps back to an outcome.
+//! One table maps each command outcome to its number in the peer protocol and its error message. Nodes of version 0.2.0 send only
+//! the message, from which [`CommandOutcome::of_released`] infers the outcome.
 
 use std::fmt::Display;
 
@@ -26,7 +26,7 @@ pub enum CommandOutcome {
 pub enum Obstacle {
     /// The arguments, the user's rights or the stored values do not allow the command.
     Rejected,
-    /// Too few replicas are reachable, or could take part.
+    /// Too few replicas were available for the quorum.
     NoReplicas,
     /// The coordinator could not read or change the rows.
     Unavailable,
@@ -42,7 +42,7 @@ pub enum Obstacle {
     NotBusy,
     /// The consumer group does not exist.
     NoGroup,
-    /// A script accessed a key of another region, and must run as a multi-partition script.
+    /// A command or script needs a region that its draft does not cover, and must be run again across regions.
     OtherRegion,
     /// The command was forwarded for a term other than the coordinator's current one.
     OtherTerm,
@@ -94,7 +94,7 @@ impl CommandOutcome {
             ),
             NotDone(Obstacle::NotBusy) => (8, "NOTBUSY No scripts in execution right now."),
             NotDone(Obstacle::NoGroup) => (9, "NOGROUP {}"),
-            // These two errors are internal and never reach a client.
+            // `OtherRegion` and `OtherTerm` are internal errors that never reach a client.
             NotDone(Obstacle::OtherRegion) => (10, "\u{1}ELSEWHERE"),
             NotDone(Obstacle::OtherTerm) => (13, "\u{1}TERM"),
             Unknown(Uncertainty::Unconfirmed) => {
@@ -131,7 +131,7 @@ impl CommandOutcome {
         };
         let text = String::from_utf8_lossy(text);
         let failures = Self::ALL.into_iter().filter(|it| *it != Done);
-        // The template whose placeholder matches the least text is the most specific.
+        // If several error templates match, choose the most specific: the one whose `{}` covers the least text.
         failures
             .filter_map(|it| Some((it, it.row().1.detail_of(&text)?.len())))
             .min_by_key(|(_, detail)| *detail)
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn error_with_only_a_matching_prefix_is_classified_as_rejected() {
+    fn error_that_only_resembles_an_outcome_message_counts_as_a_plain_rejection() {
         for text in [
             "UNKNOWN user",
             "NOREPLICAS",

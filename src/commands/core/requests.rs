@@ -26,7 +26,7 @@ pub struct Migration {
 /// The target server's address and credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct MigrateTarget {
-    /// A name or an address.
+    /// The target server's host name or IP address.
     pub host: Bytes,
     /// The port, as the client wrote it.
     pub port: Bytes,
@@ -84,11 +84,9 @@ pub struct ScriptCall {
 /// Identifies the script to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Script {
-    /// The source code.
     Text(Bytes),
     /// The SHA-1 of the source, in lower case.
     Sha(Bytes),
-    /// A function name.
     Function(Bytes),
 }
 
@@ -114,17 +112,14 @@ pub enum AboutScripts {
 /// A parsed `FUNCTION` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AboutFunctions {
-    /// Loads a library.
     Load {
         code: Bytes,
         /// Whether an existing library may be replaced.
         replace: bool,
     },
-    /// Deletes a library.
     Delete(Bytes),
     /// Deletes all libraries.
     Flush,
-    /// Lists libraries.
     List {
         /// Filters libraries by name.
         pattern: Option<Bytes>,
@@ -135,7 +130,10 @@ pub enum AboutFunctions {
     /// Serializes all libraries into one payload.
     Dump,
     /// Restores libraries from a dump.
-    Restore { payload: Bytes, policy: Policy },
+    Restore {
+        payload: Bytes,
+        policy: Policy,
+    },
 }
 
 /// How `FUNCTION RESTORE` treats existing libraries.

@@ -171,8 +171,7 @@ pub struct Session {
     pub laddr: String,
     /// Whether the client is in standalone or cluster mode.
     pub mode: ClientMode,
-    /// Hash of the slot map that a cluster client last received; `None` if the client was prompted
-    /// to refresh it and has not yet.
+    /// Hash of the slot map that a cluster client last fetched; `None` while the client is due to fetch the map again.
     pub slots_seen: Option<u64>,
     /// When the client was notified of moved slots, in milliseconds since the epoch. Cleared when it fetches the slot map.
     pub slots_noticed_ms: Option<u64>,
@@ -327,7 +326,7 @@ fn goes_with_listening(spec: &Spec) -> bool {
 /// The options requested by a Redis replica, or a tool that acts as one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Follower {
-    /// The command that requested a snapshot, if any.
+    /// `SYNC` or `PSYNC`, once the client has requested a snapshot.
     pub command: Option<&'static str>,
     /// The follower's client port.
     pub port: u16,
@@ -339,7 +338,7 @@ pub struct Follower {
     pub(crate) without_functions: bool,
     /// The RDB version; `None` selects the oldest that can represent the data.
     pub version: Option<RdbVersion>,
-    /// Whether the client is `redynamo export`, which receives a summary and, even in cluster mode, all slots.
+    /// Whether the client is `redynamo export`, which receives an export summary and, even in cluster mode, keys of all slots.
     pub(crate) exports: bool,
 }
 

@@ -25,7 +25,7 @@ use crate::ring::Slot;
 pub struct Spec {
     /// The upper-case name. For a subcommand, it excludes the parent's name.
     pub name: &'static str,
-    /// The container's name for a subcommand (`CLIENT`), else empty.
+    /// For a subcommand, the parent command's name, such as `CLIENT`; otherwise empty.
     pub container: &'static str,
     /// The arguments, in the notation of Redis' documentation: `key value [NX | XX] [GET]`.
     pub syntax: &'static str,
@@ -45,12 +45,11 @@ pub struct Spec {
     pub run: Handler,
     /// How the command runs when its keys span partitions.
     pub(crate) across: Across,
-    /// The subcommands, if any.
     pub children: &'static [Spec],
     /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
     /// from `flags`.
     pub(crate) access: &'static [&'static [&'static str]],
-    /// Redis' command tips, except those derived from `across`.
+    /// The command tips for `COMMAND INFO`. Routing tips for multi-key commands are added automatically.
     pub(crate) tips: &'static [&'static str],
     /// Overrides the family's ACL categories. Categories implied by `flags` are still added.
     pub(crate) categories: Option<&'static [&'static str]>,
@@ -63,7 +62,7 @@ pub struct Spec {
     /// Tests whether a call reads keys that its arguments do not name, as `SORT` with patterns does. Such a call never runs on a
     /// single partition.
     pub(crate) reads_undeclared_keys: Option<fn(&Call) -> bool>,
-    /// An alternative to the [`Handler::Cluster`] handler, used when one draft already covers all keys of the command.
+    /// A handler that runs the command directly when one draft covers all its keys, instead of as a cluster-wide request.
     pub(crate) in_draft: Option<WriteFn>,
     /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
     pub(crate) no_touch: bool,
@@ -77,11 +76,11 @@ pub struct Spec {
     pub(crate) in_script: InScript,
     /// The arguments to redact in logs.
     pub(crate) secrets: Secrets,
-    /// Overrides `access` for commands whose key access depends on their options.
+    /// Computes the key access flags (`RW`, `update` ...) for commands in which they depend on the options.
     pub(crate) access_of_call: Option<AccessOfCall>,
     /// Overrides the argument types that are inferred from argument names.
     pub(crate) argument_kinds: &'static [(&'static str, ArgumentKind)],
-    /// One bit for each [`Mark`].
+    /// The command's internal flags, as a bit set of [`Mark`] values.
     pub(crate) marks: u32,
 }
 
@@ -155,7 +154,7 @@ impl Group {
     }
 }
 
-/// Parses the options of a prefix command such as `DYNAMO.WITH`. `Prefixed` then looks up the command that follows them.
+/// Parses the options of a wrapper command such as `DYNAMO.WITH`. Returns the quorum and the wrapped command's position.
 pub type PrefixOptions = fn(&Call) -> Result<(Quorum, usize), CommandError>;
 
 pub type ReadFn = fn(&Call, &mut View) -> Answer;
@@ -203,12 +202,12 @@ pub enum ClusterCall {
     RandomKey,
     /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
-    /// Exchanges the keys of two databases, the lower one first.
+    /// Swaps the keys of two databases, which are listed in ascending order.
     Swap([Db; 2]),
     /// Copies `source` to another name, possibly in another database. Replies 1, or 0 if the source
     /// is absent or the destination may not be replaced.
     CopyTo {
-        /// A key in the current database.
+        /// The key to copy, in the current database.
         source: Bytes,
         destination: Bytes,
         /// The destination database. Its range is checked at execution.
@@ -218,7 +217,7 @@ pub enum ClusterCall {
     },
     /// Moves a key to another database, unless it exists there. Replies 1 or 0.
     Move {
-        /// A key in the current database.
+        /// The key to move, in the current database.
         key: Bytes,
         /// The destination, which differs from the current database.
         db: Db,
@@ -227,7 +226,7 @@ pub enum ClusterCall {
     Migrate(Box<Migration>),
     /// Records the keys' current state, for comparison at `EXEC`.
     Watch(Vec<Bytes>),
-    /// How many keys a slot has.
+    /// Counts the keys of a hash slot.
     CountInSlot(Slot),
     /// Returns up to `count` keys of a hash slot.
     KeysInSlot {
@@ -240,7 +239,7 @@ pub enum ClusterCall {
     Scripts(AboutScripts),
     /// The status of all nodes.
     Status,
-    /// Preference list of a key and what each replica holds.
+    /// Reports a key's preference list, and each replica's data for the key.
     Where(Bytes),
     /// Turns background deletion of expired keys on or off on this node.
     SetReaping(bool),
@@ -252,16 +251,16 @@ pub enum ClusterCall {
     Wait {
         /// The number of replicas to wait for.
         replicas: i64,
-        /// 0 waits indefinitely.
+        /// The timeout; 0 waits indefinitely.
         timeout_ms: u64,
     },
     /// Waits until replicas have this connection's last write on disk.
     WaitAof {
-        /// 1 to wait for this node's own disk.
+        /// The `numlocal` argument of `WAITAOF`: 1 also waits for this node's disk.
         local: i64,
         /// The number of other replicas to wait for.
         replicas: i64,
-        /// 0 waits indefinitely.
+        /// The timeout; 0 waits indefinitely.
         timeout_ms: u64,
     },
 }
@@ -298,9 +297,9 @@ impl Keys {
         at: 1,
         beside: false,
     };
-    /// All arguments.
+    /// Every argument after the command name is a key.
     pub const ALL: Keys = Keys::between(1, -1);
-    /// Every other argument: key value key value.
+    /// Keys alternate with values, as in `MSET`.
     pub(crate) const PAIRS: Keys = Keys::Range {
         first: 1,
         last: -1,
@@ -385,7 +384,6 @@ flags! {
     DENYOOM = 2 "denyoom",
     /// For administrators.
     ADMIN = 3 "admin",
-    /// Publish and subscribe.
     PUBSUB = 4 "pubsub",
     /// Not allowed in scripts.
     NOSCRIPT = 5 "noscript",
@@ -413,7 +411,7 @@ flags! {
     NO_ASYNC_LOADING = 16 "no_async_loading",
     /// May be called without keys.
     NO_MANDATORY_KEYS = 17 "no_mandatory_keys",
-    /// Implies ASKING.
+    /// The command behaves as if Redis Cluster's `ASKING` preceded it.
     ASKING = 18 "asking",
 }
 
@@ -484,7 +482,6 @@ impl Spec {
         }
     }
 
-    /// Adds summary, version and complexity.
     pub(crate) const fn doc(
         mut self,
         summary: &'static str,
@@ -497,7 +494,7 @@ impl Spec {
         self
     }
 
-    /// Overrides the arity where Redis reports another than the syntax implies. Call it after [`Spec::of`].
+    /// Overrides the arity derived from the syntax, to match Redis. For a subcommand, call it after [`Spec::of`].
     pub(crate) const fn arity(mut self, arity: i16) -> Spec {
         self.arity = arity;
         self
@@ -508,7 +505,6 @@ impl Spec {
         self
     }
 
-    /// Sets the key positions.
     pub const fn keys(mut self, keys: Keys) -> Spec {
         self.keys = keys;
         if matches!(keys, Keys::Counted { .. } | Keys::Found(..)) {
@@ -530,7 +526,6 @@ impl Spec {
         self
     }
 
-    /// Sets the subcommands.
     pub(crate) const fn children(mut self, children: &'static [Spec]) -> Spec {
         self.children = children;
         self
@@ -543,7 +538,6 @@ impl Spec {
         self
     }
 
-    /// Adds Redis' command tips.
     pub(crate) const fn tips(mut self, tips: &'static [&'static str]) -> Spec {
         self.tips = tips;
         self
@@ -576,7 +570,7 @@ impl Spec {
         self
     }
 
-    /// Adds a handler that runs over a draft, for a command whose main handler only parses.
+    /// Adds a handler that runs a cluster-wide command directly, if one draft covers all its keys.
     pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(run);
         self

@@ -10,11 +10,9 @@ use super::spec::{Group, Keys, Spec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArgumentKind {
     String,
-    /// A 64-bit integer.
     Integer,
     Double,
     Key,
-    /// A glob.
     Pattern,
     /// Seconds or milliseconds since the epoch.
     UnixTime,
@@ -46,7 +44,7 @@ impl ArgumentKind {
 /// An argument as described by `COMMAND DOCS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Argument {
-    /// Its name, in lower case.
+    /// The argument's name, in lower case.
     pub name: String,
     pub kind: ArgumentKind,
     /// The keyword that precedes the value, or that is the whole argument.
@@ -322,7 +320,7 @@ const INTEGERS: &[&str] = &[
     "version",
 ];
 
-/// Returns whether this node can be the value of a preceding token.
+/// Returns whether a syntax element can be the value of a preceding keyword, like `seconds` in `EX seconds`.
 fn takes(value: &Node) -> bool {
     match value {
         Node::Word(word) => !is_token(word),

@@ -27,8 +27,8 @@ pub struct Waits {
     /// The type that a key must hold to wake the client; `None` if any change wakes it, including
     /// deletion.
     pub kind: Option<Kind>,
-    /// Hashes the query, for commands that may find no data in an existing key. When one client finds none, other clients with
-    /// the same hash are not woken.
+    /// Hashes a blocking command's query, for commands such as `XREAD` that may find no data in an existing key. When one client
+    /// finds no data, other clients with the same hash are not woken.
     pub(crate) question: Option<fn(&Call) -> u128>,
     /// Returns a retry interval for commands whose data can become available through elapsed time alone.
     pub(crate) retry_after: fn(&Call) -> Option<Duration>,
@@ -37,7 +37,7 @@ pub struct Waits {
 }
 
 impl Waits {
-    /// Waits for any key of `key [key ...] timeout` to hold this type.
+    /// Declares that a command of the form `key [key ...] timeout` blocks until one of its keys holds type `kind`.
     pub(crate) const fn for_any(kind: Kind) -> Waits {
         Waits {
             timeout: last_as_seconds,

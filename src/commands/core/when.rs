@@ -68,7 +68,7 @@ impl When {
     /// Converts `arg` to an expiry time, for commands that require a positive argument.
     ///
     /// # Errors
-    /// Fails like [`When::time`], and if `arg` is zero or negative.
+    /// Fails if `arg` is not a positive integer, or the expiry time overflows 64 bits.
     pub(crate) fn deadline(self, arg: &[u8], now: u64, spec: &Spec) -> Result<u64, CommandError> {
         let invalid = || invalid_expire(&spec.full_name());
         if int(arg)? <= 0 {

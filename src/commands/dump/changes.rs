@@ -1,7 +1,7 @@
 //! Generates the commands that update a key on a Redis replica from its old state to its current one.
 //!
-//! The commands are derived from changed rows, not from client commands, because merges and repairs produce states that no
-//! command replay would.
+//! Commands for a Redis replica are derived from changed rows, not from client commands, because merges and repairs produce
+//! states that replaying client commands would not.
 
 use bytes::{Bytes, BytesMut};
 
@@ -22,7 +22,7 @@ use crate::resp::encode_command;
 pub struct Changes {
     version: RdbVersion,
     commands: BytesMut,
-    /// Sent after `EXEC`, because a server without `HPEXPIREAT` would discard the whole transaction.
+    /// `HPEXPIREAT` commands. They are sent after `EXEC`, because a server that lacks them would discard the transaction.
     field_expiries: BytesMut,
 }
 
@@ -36,7 +36,7 @@ impl Changes {
         }
     }
 
-    /// Adds the commands for a key.
+    /// Adds the commands that bring a changed key up to date on the Redis replica.
     pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<(), Fault> {
         let start = self.commands.len();
         if self.patch(view, key, dirty)? == Patch::Impossible {
@@ -68,7 +68,7 @@ impl Changes {
             return Ok(Patch::Impossible);
         };
         let holds = view.holds(key)?;
-        // Expiry hides elements without changing their rows.
+        // An expired collection must be resent whole, because expiry hides its elements without changing their rows.
         let has_expired = (*deadline)
             .min(holds.ends)
             .ms()

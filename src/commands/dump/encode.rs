@@ -49,8 +49,8 @@ struct Collection {
 }
 
 impl KeyEncoder {
-    /// Creates an encoder for the key as visible at `now`. Without a `version`, it omits only the active times of stream
-    /// consumers, so that Redis 7.0 can load streams.
+    /// Creates an RDB encoder for a key as visible at time `now`. If no RDB `version` is given, all data is encoded except the
+    /// active times of stream consumers, which Redis 7.0 could not load.
     pub(crate) fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
         KeyEncoder {
             now,
@@ -88,10 +88,10 @@ impl KeyEncoder {
         ) else {
             return Ok(());
         };
-        // The siblings of a Bloom filter are merged, not left out.
+        // Record whether the export drops siblings. Bloom filters drop none, because their siblings are merged.
         self.had_siblings |=
             tag.role() == RowRole::Element && kind != Kind::Bloom && has_siblings(&cell, self.now);
-        // In a type conflict, reads return the highest-ranked type, whose rows come last.
+        // If concurrent writes gave the key several types, export the type that reads return: the one whose rows come last.
         self.had_siblings |= self
             .collection
             .take_if(|collection| collection.kind != kind)
@@ -182,7 +182,7 @@ impl Collection {
         }
     }
 
-    /// The value, and how many fields lost their expiry.
+    /// Returns the RDB value, and the number of hash field expiries that the RDB version cannot represent.
     fn finish(mut self, now: u64, version: Option<RdbVersion>) -> Option<(EncodedValue, u64)> {
         match self.kind {
             Kind::Stream => return Some((self.stream.finish(), 0)),
@@ -217,7 +217,7 @@ fn has_siblings(cell: &Cell, now: u64) -> bool {
     cell.versions().len() > 1 && Visible::of(cell.versions(), now).is_some_and(differ)
 }
 
-/// Encodes a key of a view; see [`KeyEncoder::new`].
+/// Reads `key` and encodes it as an RDB value. Returns `None` if the key does not exist.
 pub(crate) fn encode_key(
     view: &mut View,
     key: &[u8],
@@ -235,7 +235,7 @@ pub(crate) fn encode_key(
         Kind::Stream => &[kind.tag(), Tag::STREAM_SIDE],
         _ => &[kind.tag()],
     };
-    // One range for each tag: a range that begins at the cached front of a collection ends with its elements.
+    // Scan each row type separately: a scan served from the element cache stops after the collection's last element.
     for tag in tags {
         let end = RowKey::after_tag(&head, *tag);
         let mut from = Some(RowKey::element(&head, *tag, b""));

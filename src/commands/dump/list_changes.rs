@@ -80,7 +80,7 @@ pub(super) fn list_changes(
     Ok(Patch::Written)
 }
 
-/// The positions of the first and the last element that the replica has already.
+/// Returns the positions of the first and last list elements that the Redis replica already has.
 fn kept_ends(
     view: &mut View,
     key: &[u8],

@@ -11,7 +11,7 @@ use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::{Call, CommandError, Session};
 
-/// Positions among the arguments.
+/// The argument positions of `MIGRATE`'s key and of its first option.
 const KEY: usize = 3;
 const OPTIONS: usize = 6;
 

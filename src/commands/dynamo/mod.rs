@@ -178,7 +178,7 @@ fn text_of(score: f64) -> Bytes {
 /// The collection element that a command targets.
 struct Of {
     kind: Kind,
-    /// The element's row name. For a list, this holds the index until [`Of::settled`] resolves it.
+    /// The element's row name. For a list, it holds the client's index until that is resolved to a row.
     name: Bytes,
 }
 
@@ -262,7 +262,7 @@ fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> R
     Reply::map(data.into_iter().chain(named(version)).chain(ends))
 }
 
-/// Lists the subtotal of each run of a counter: a sequence of increments, identified by its first dot.
+/// Lists a counter's subtotals for `DYNAMO.GET`, one per run (a sequence of increments, identified by its first dot).
 fn runs(cell: &Cell) -> Reply {
     let live = cell
         .versions()
@@ -306,7 +306,7 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     }
     let context = open(draft, key, call.arg(at + 1))?;
     if matches!(deadline, Deadline::At(at) if at <= draft.now()) {
-        // The expiry time has passed. Delete instead of writing, because an expiry time does not hide later writes.
+        // The requested expiry time is in the past, so delete the key: a value written after its expiry time would stay visible.
         draft.remove_with_context(key, &context)?;
         return Ok(Reply::ok());
     }
@@ -326,7 +326,7 @@ fn put_element(
 ) -> Answer {
     let mut of = of.settled(draft, key)?;
     if matches!(of.kind, Kind::Set | Kind::Zset) {
-        // Set members have no value, so writing a `MEMBER` always targets a sorted set.
+        // `DYNAMO.PUT ... MEMBER` always writes a sorted set score, because members of plain sets have no value.
         of.kind = Kind::Zset;
         value.0 = to_value(parse_f64(&value.0).ok_or(NOT_A_FLOAT)?);
         if value.1 != Deadline::Never {

@@ -1,6 +1,6 @@
 //! Code shared by collection types: random selection and scanning of members and fields.
 //!
-//! Random selection and scans follow the order of row names: see [`name`]. Any other order needs index rows.
+//! Random selection and scans visit elements in storage order, which is by a hash of the member: see [`name`].
 
 pub(crate) mod piece;
 pub(crate) mod scored;
@@ -29,8 +29,8 @@ pub(crate) fn member_of(element: &Element) -> Bytes {
     name::member_of(&element.name)
 }
 
-/// Replies with more elements are streamed, so that the region is not locked meanwhile and only one
-/// part is in memory at a time.
+/// The maximum number of elements in a buffered reply. Longer replies are streamed, which bounds memory use and does not keep the
+/// region locked.
 pub(crate) const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 
 /// All elements of an opened collection as one reply; `show` renders each element.
@@ -66,8 +66,7 @@ pub fn all<const N: usize>(
     Ok(shape.reply(items))
 }
 
-/// A streamed reply of consecutive elements of an opened collection. The caller ensures that enough
-/// of them exist.
+/// Returns a streamed reply of `count` elements, starting at row name `from`. The collection must have that many left.
 pub(crate) fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
@@ -151,15 +150,14 @@ pub(crate) fn draw(
     }
 }
 
-/// Picks a random element among the few that follow a random hash value.
+/// Picks a random element: seeks to a random point in the hash-ordered collection, and chooses among the next few elements.
 fn draw_one(
     reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     rng: &mut Rng,
 ) -> Result<Option<Element>, Fault> {
-    /// Gaps between hashes differ in length, so a draw picks uniformly among this many consecutive
-    /// elements.
+    /// A random pick chooses among this many consecutive elements, to reduce the bias from uneven gaps between hashes.
     const NEIGHBOURS: usize = 16;
     let from = (rng.next_u64() >> 1).to_be_bytes();
     let mut near = Vec::new();
@@ -173,10 +171,10 @@ fn draw_one(
     Ok((at < near.len()).then(|| near.swap_remove(at)))
 }
 
-/// Maximum number of pages to read once one element is found, which matters when many elements have expired.
+/// Limits the batches of rows that a random pick reads once it has a candidate, in case many elements have expired.
 const MAX_PAGES: usize = 64;
 
-/// Appends elements from the name `from` on, until `found` has `enough`. Expired elements can make this take several pages.
+/// Appends unexpired elements to `found`, starting at row name `from`, until `found` has at least `enough` of them.
 fn follow(
     reader: &mut impl KeyReader,
     key: &[u8],
@@ -366,7 +364,6 @@ fn drawn(arg: &[u8]) -> Result<Draw, CommandError> {
     })
 }
 
-/// Ends a scan if `is_done`.
 pub(super) fn break_if(is_done: bool) -> ControlFlow<()> {
     if is_done {
         ControlFlow::Break(())
@@ -403,7 +400,7 @@ pub(super) fn remove_named(call: &Call, draft: &mut Draft, kind: Kind) -> Answer
     Ok(Reply::Int(removed))
 }
 
-/// Runs `HRANDFIELD`, `SRANDMEMBER` or `ZRANDMEMBER`. With the argument `option`, each name is paired with its `value`.
+/// Runs `HRANDFIELD`, `SRANDMEMBER` or `ZRANDMEMBER`. `option` is the keyword, such as `WITHVALUES`, that adds values.
 pub(super) fn random_members(
     call: &Call,
     view: &mut View,
@@ -433,7 +430,7 @@ pub(super) fn random_members(
     })
 }
 
-/// Parses `numkeys key [key ...] end [COUNT count]` from argument `at` on. Returns the keys, the end and the count.
+/// Parses the arguments of `LMPOP` or `ZMPOP` from position `at`. Returns the keys, the end to pop from, and the count.
 pub(super) fn parse_mpop<'a, T: Copy>(
     call: &Call<'a>,
     at: usize,
@@ -457,7 +454,7 @@ mod tests {
     use crate::commands::harness::TestReplica;
 
     #[test]
-    fn member_row_name_round_trips_and_gives_a_non_negative_cursor() {
+    fn member_row_name_round_trips_and_gives_a_non_negative_scan_cursor() {
         for member in [&b""[..], b"a", b"\0\xff", &[b'x'; 300]] {
             let element = Element {
                 name: name_of(member),

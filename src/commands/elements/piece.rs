@@ -1,8 +1,8 @@
 //! Emulates Redis' compact encodings (listpack, intset) of small collections. Besides `OBJECT ENCODING`, clients rely on their
 //! element order, and on one scan returning the whole collection.
 //!
-//! Integer sets are in numeric order and sorted sets in score order. Other collections are in insertion order, as far as
-//! [`order`] can reconstruct it.
+//! Small integer sets are returned in numeric order, and sorted sets in score order. Other small collections are returned in
+//! insertion order, as far as it can be reconstructed: see [`order`].
 
 use bytes::Bytes;
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_added_again_keeps_its_place() {
+    fn re_adding_a_member_keeps_its_position_in_a_small_set() {
         let mut replica = TestReplica::new(1);
         replica.run("SADD s zeta alpha mid");
         replica.run("SADD s new zeta");

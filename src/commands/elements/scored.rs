@@ -9,7 +9,6 @@ use crate::model::score::{SCORE_BYTES, place_of, score_at};
 use crate::model::{Element, Visible};
 use crate::resp::Reply;
 
-/// A member and its score.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scored {
     pub(crate) member: Bytes,
@@ -35,7 +34,7 @@ impl Scored {
         }
     }
 
-    /// The name of the member's index row, which determines its order.
+    /// Returns the member's key in the score index, which sorts by score and then by member.
     pub fn place(&self) -> Bytes {
         place_at(place_of(self.score), &self.member)
     }

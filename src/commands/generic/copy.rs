@@ -49,7 +49,7 @@ pub(super) fn move_key(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(moved.into()))
 }
 
-/// Returns whether the key was copied.
+/// Copies `key` to `target` in database `db`. Returns whether the key was copied.
 fn copy_to(
     draft: &mut Draft,
     key: &[u8],

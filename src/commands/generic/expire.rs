@@ -98,7 +98,7 @@ pub(super) fn pexpiretime(call: &Call, view: &mut View) -> Answer {
     report_deadline(call, view, |deadline| deadline)
 }
 
-/// Replies -2 for a missing key, -1 for no expiry, and otherwise `of` applied to the expiry time in milliseconds.
+/// Replies -2 for a missing key and -1 for no expiry. Otherwise the function `of` converts the expiry (Unix ms) to the reply.
 fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Answer {
     Ok(Reply::Int(match view.deadline(call.arg(1))? {
         None => -2,

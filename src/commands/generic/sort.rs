@@ -32,7 +32,6 @@ pub(crate) struct Sort {
     pub(crate) store: Option<Bytes>,
 }
 
-/// The sort criterion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum By {
     Element,
@@ -227,8 +226,7 @@ impl Sort {
         Ok(weighed.into_iter().map(|(_, element)| element).collect())
     }
 
-    /// The part of a text that is compared. Without `STORE`, Redis compares C strings, which end at
-    /// the first NUL.
+    /// Returns the bytes that `SORT ALPHA` compares. Without `STORE`, Redis compares C strings, which end at the first NUL.
     fn compared(&self, text: &Bytes) -> Bytes {
         let end = text
             .iter()

@@ -67,7 +67,7 @@ pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     let (mut moved, mut answer) = (SwapVolume::default(), Ok(Reply::ok()));
     for key in keys {
         match swap_key(draft, dbs, &key, &mut moved) {
-            // Continue, so that the missing rows of all keys are fetched from other nodes in one batch.
+            // The key's rows must be fetched from another node. Keep going, so that all keys' rows are fetched in one batch.
             Err(stopped @ CommandError::Fault(Fault::Stopped)) => answer = Err(stopped),
             swapped => swapped?,
         }

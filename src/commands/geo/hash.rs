@@ -5,7 +5,7 @@
 
 use std::f64::consts::PI;
 
-/// The bits of each coordinate in a score.
+/// The number of bits per coordinate in a geohash score.
 pub const STEPS: u32 = 26;
 
 /// The valid longitudes in degrees.
@@ -42,7 +42,7 @@ impl Point {
         })
     }
 
-    /// The centre of the tile that a score encodes.
+    /// Decodes a sorted set score to the centre of its geohash cell.
     pub(crate) fn of_score(score: f64) -> Point {
         let area = Tile {
             bits: bits_of(score),
@@ -62,8 +62,7 @@ impl Point {
         Tile::at(self, STEPS).scores().0
     }
 
-    /// The standard geohash, whose latitudes reach the poles: eleven characters, the last of them
-    /// padding.
+    /// Returns the `GEOHASH` string: a standard geohash (latitudes -90 to 90) of ten characters, plus one of padding.
     pub(crate) fn text(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
@@ -99,9 +98,9 @@ pub(crate) struct Tile {
 /// A bounding box in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Area {
-    /// West and east.
+    /// The western and eastern bounds.
     pub(crate) longitude: (f64, f64),
-    /// South and north.
+    /// The southern and northern bounds.
     pub(crate) latitude: (f64, f64),
 }
 
@@ -125,7 +124,7 @@ impl Tile {
         }
     }
 
-    /// Returns the tile at the given offset, wrapping around along both axes.
+    /// Returns the geohash cell that is `east` and `north` cells away, wrapping around at the edges of the map.
     fn beside(self, east: i32, north: i32) -> Tile {
         let (latitude, longitude) = apart(self.bits);
         let mask = ((1u64 << self.steps) - 1) as u32;
@@ -142,7 +141,7 @@ impl Tile {
         }
     }
 
-    /// The half-open range of the scores in this tile.
+    /// Returns the half-open range of sorted set scores that lie in this geohash cell.
     pub(crate) fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS - self.steps);
         (
@@ -227,7 +226,7 @@ impl SearchShape {
         }
     }
 
-    /// Returns the tiles that cover the shape, in Redis' search order.
+    /// Returns the geohash cells that cover the search area, in Redis' search order.
     pub(crate) fn tiles(self, middle: Point) -> Vec<Tile> {
         let (bounds, mut steps) = (self.bounds(middle), self.steps(middle));
         let tile = Tile::at(middle, steps);
@@ -265,7 +264,7 @@ impl SearchShape {
         let mut tiles: Vec<Tile> = Vec::new();
         for (east, north) in around.into_iter().filter(needed) {
             let next = tile.beside(east, north);
-            // A search that wraps around the earth can repeat a tile. Skip consecutive duplicates, except of the first tile.
+            // In a very large search, neighbouring geohash cells can coincide. Skip a repeated cell, unless it is the centre.
             if tiles.len() < 2 || tiles.last() != Some(&next) {
                 tiles.push(next);
             }
@@ -273,7 +272,7 @@ impl SearchShape {
         tiles
     }
 
-    /// Returns the geohash precision whose tiles are slightly larger than the shape.
+    /// Returns the geohash precision, in bits per coordinate, whose cells are slightly larger than the search area.
     fn steps(self, middle: Point) -> u32 {
         let latitude = middle.latitude;
         let mut reach = match self {
@@ -301,12 +300,11 @@ impl SearchShape {
             reach *= 2.0;
             steps += 1;
         }
-        // Tiles are narrower towards the poles.
+        // Lower the precision near the poles, where geohash cells are narrower.
         steps -= 2 + i32::from(latitude.abs() > 66.0) + i32::from(latitude.abs() > 80.0);
         steps.clamp(1, STEPS as i32) as u32
     }
 
-    /// The bounding box of the shape.
     fn bounds(self, middle: Point) -> Area {
         let (width, height) = match self {
             SearchShape::Circle(radius) => (radius, radius),

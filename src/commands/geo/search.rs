@@ -28,7 +28,6 @@ pub(crate) fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {
     [1].into_iter().chain(target).collect()
 }
 
-/// A search result.
 struct Found {
     scored: Scored,
     point: Point,
@@ -36,7 +35,6 @@ struct Found {
     far: f64,
 }
 
-/// The sort order of results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
     Nearest,
@@ -47,7 +45,7 @@ enum Order {
 #[derive(Default)]
 struct Asked {
     middle: Option<Point>,
-    /// Whether the centre is a member. It has no position if the key is absent.
+    /// Whether the search centre is given as a member of the sorted set. If the key is absent, the centre has no coordinates.
     around_member: bool,
     shape: Option<SearchShape>,
     polygon: Option<Polygon>,
@@ -380,7 +378,7 @@ impl Asked {
     }
 }
 
-/// Appends the locations in `tile` for which `distance` returns a value, until `found` has `most`.
+/// Appends the members in one geohash cell to `found`, up to `most` in total. `distance` returns `None` to exclude a point.
 fn find_in(
     reader: &mut impl KeyReader,
     key: &[u8],

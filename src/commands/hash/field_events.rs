@@ -26,7 +26,8 @@ fn named(event: &'static str, call: &Call) -> FieldEvents {
     )]
 }
 
-/// Returns the event of `HGETEX` or the `HEXPIRE` family. A repeated field is listed again unless the repetition has no effect.
+/// Returns the keyspace event of `HGETEX` or the `HEXPIRE` family, with the affected fields. A field that the command names twice
+/// is listed twice, unless the second mention has no effect.
 pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
     let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     let mut rest = call.args.iter().skip(2);

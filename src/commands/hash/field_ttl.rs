@@ -92,9 +92,9 @@ const fn reads_ttl(name: &'static str, run: ReadFn) -> Spec {
         .access(&[&["RO", "access"]])
 }
 
-/// There is no such field.
+/// The result code for a hash field that does not exist.
 const NO_FIELD: i64 = -2;
-/// The field has no expiry.
+/// The result code for a hash field without an expiry.
 const NO_END: i64 = -1;
 /// The `NX`, `XX`, `GT` or `LT` condition was not met.
 const REFUSED: i64 = 0;
@@ -137,7 +137,7 @@ fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], Command
     Ok(named)
 }
 
-/// Parses a field count, then `words` arguments per field. Options may follow. `uncounted` is the error for an invalid count.
+/// Parses `numfields` and returns the fields' arguments, `words` per field. `uncounted` is the error for an invalid count.
 fn counted_fields<'a>(
     rest: &mut Cursor<'a>,
     words: usize,
@@ -233,8 +233,7 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     })
 }
 
-/// Sets a field's deadline, or deletes the field if that has passed. Returns whether it was
-/// deleted.
+/// Sets a hash field's expiry time, or deletes the field if the time has passed. Returns whether it was deleted.
 fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<bool, Fault> {
     if end <= Deadline::At(draft.now()) {
         return draft.remove_element(key, Kind::Hash, &name_of(field));

@@ -231,7 +231,7 @@ fn text(
         .map(|element| element.text(now)))
 }
 
-/// Returns the value for the arguments `key field`.
+/// Returns the value of the hash field that a call's first two arguments (`key field`) name.
 fn named_field(call: &Call, view: &mut View) -> Result<Option<Bytes>, Fault> {
     let held = view.open(call.arg(1), Kind::Hash)?;
     text(view, call.arg(1), held, call.arg(2))

@@ -142,7 +142,6 @@ impl Registers {
         self.encoding = self.encoding.max(other.encoding);
     }
 
-    /// The registers, in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = u8> + '_ {
         self.each.iter().copied()
     }

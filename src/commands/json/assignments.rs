@@ -154,7 +154,7 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     }
 }
 
-/// As in Redis, each path is checked against the document as it was before the command.
+/// Runs `JSON.MSET`. As in Redis, each path is validated against the document as it was before the command.
 pub(super) fn mset(call: &Call, draft: &mut Draft) -> Answer {
     let mut writes = Vec::new();
     for [key, path, text] in call.cursor(1).rest().as_chunks::<3>().0 {

@@ -64,17 +64,17 @@ pub(super) fn listed(results: Vec<Option<Reply>>) -> Reply {
     )
 }
 
-/// The option `FORMAT`.
+/// The reply format that the `FORMAT` option of a JSON command selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplyFormat {
     Text,
-    /// Strings and containers as JSON text, other values in the types of RESP3.
+    /// `EXPAND1`: strings, arrays and objects are returned as JSON text, and other values as native RESP3 types.
     Scalars,
     Expanded,
 }
 
 impl ReplyFormat {
-    /// Parses a format name. `text` is the command's name for the default text format.
+    /// Parses the value of the `FORMAT` option. `text` is the keyword with which this command selects plain JSON text.
     pub(crate) fn named(name: &str, text: &str) -> Result<ReplyFormat> {
         match name {
             "EXPAND" => Ok(ReplyFormat::Expanded),

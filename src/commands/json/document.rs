@@ -58,7 +58,7 @@ pub(super) struct Effort {
 }
 
 impl Effort {
-    /// Charges the budget for one operation on `bytes` bytes.
+    /// Charges the command's work budget for one operation on `bytes` bytes.
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<()> {
         let left = self.left.checked_sub(1 + bytes as u64 / 1024);
         self.left = left.ok_or("ERR the path visits too many values")?;
@@ -81,7 +81,7 @@ pub(super) struct Document<'a, L> {
 }
 
 impl<'a, L: KeyReader> Document<'a, L> {
-    /// Returns `None` if the key does not exist.
+    /// Opens the JSON document at `key`. Returns `None` if the key does not exist.
     pub(crate) fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
         match reader.open(key, Kind::Json) {
             Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
@@ -112,7 +112,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         }))
     }
 
-    /// Re-reads a node, to reflect the command's own changes.
+    /// Reads a JSON value again, to include the running command's own changes.
     pub(crate) fn current(&mut self, node: &Node) -> Result<Option<Node>> {
         match &node.parent {
             Some(parent) => self.child(parent, node.address.clone()),
@@ -128,7 +128,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         self.child(object, object.address.member(name))
     }
 
-    /// Returns a node's children in output order.
+    /// Returns the elements of a JSON array or the members of an object, in document order.
     pub(crate) fn children(&mut self, node: &Node) -> Result<Vec<Node>> {
         if !node.shallow().is_container() {
             return Ok(Vec::new());
@@ -138,7 +138,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(rows.into_iter().map(|row| child_of(node, row)).collect())
     }
 
-    /// The number of a container's children.
+    /// Returns the number of elements in a JSON array, or of members in an object.
     pub(crate) fn length(&mut self, node: &Node) -> Result<u64> {
         let range = node.children();
         Ok(match self.few(&range)? {
@@ -164,7 +164,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
                 .map(|row| self.effort.read(row, now))
                 .collect::<Result<_>>()?
         } else {
-            // The command may have changed the number of rows.
+            // Reopen the key for a current row count, because this command may have added or removed rows.
             let held = self.reader.open(self.key, Kind::Json)?.unwrap_or(self.held);
             let first = self
                 .reader
@@ -201,12 +201,12 @@ impl<'a, L: KeyReader> Document<'a, L> {
         nodes.iter().map(|node| self.value(node)).collect()
     }
 
-    /// Returns all rows below a node, including those hidden by a conflicting parent.
+    /// Returns all rows nested in a JSON value, including rows hidden because a concurrent write changed their parent's type.
     pub(crate) fn descendants(&mut self, node: &Node) -> Result<Vec<(Address, Record)>> {
         self.rows_below(&node.address, usize::from(node.record.may_have_children))
     }
 
-    /// Reads descendant rows to a depth of at least `levels`, and deeper while a level has arrays or objects.
+    /// Reads the rows nested in a JSON value: always `levels` levels deep, and deeper while a level has arrays or objects.
     pub(crate) fn rows_below(
         &mut self,
         address: &Address,
@@ -224,7 +224,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(all)
     }
 
-    /// Returns whether this address, and the range bounds for its descendants, fit the store's key length limit.
+    /// Returns whether the row names of a JSON value and its descendant ranges fit the store's key length limit.
     pub(crate) fn fits(&self, address: &Address) -> bool {
         const OVERHEAD: usize = 16;
         self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
@@ -257,7 +257,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         Ok(rows)
     }
 
-    /// Returns all rows in `range` if they are so few that reading them is cheaper than using the rank index.
+    /// Returns all rows in `range`, or `None` if there are so many that a lookup by rank is cheaper than reading them.
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
         let (rows, next) = self

@@ -1,7 +1,7 @@
 //! Modification of stored JSON documents.
 //!
-//! A write also rewrites the small rows of all its ancestors. Otherwise a concurrent removal of an ancestor would hide the write,
-//! violating promise 3 (no lost writes). A removal rewrites no ancestors.
+//! Writing a JSON value also rewrites the small rows of its enclosing arrays and objects. Otherwise a concurrent removal of one
+//! of them would hide the write, violating promise 3 (no lost writes). A removal does not rewrite them.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 /// The overhead charged per row, besides its name and value. All rows of a command must fit into one peer message.
 const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
 
-/// Whether a value may be written at this depth.
+/// Returns whether `value`, nested at `depth`, stays within the JSON nesting limit.
 pub(super) fn fits_at(depth: usize, value: &Json) -> bool {
     depth + value.depth() <= MAX_JSON_DEPTH
 }
@@ -34,7 +34,7 @@ pub(super) struct Editor<'a, 'd> {
 }
 
 impl<'a, 'd> Editor<'a, 'd> {
-    /// Returns `None` if the key does not exist.
+    /// Opens the JSON document at `key` for writing. Returns `None` if the key does not exist.
     pub(crate) fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
         Document::open(draft, key)?.map(Editor::new).transpose()
     }
@@ -86,7 +86,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         self.write(object.address.member(name), ordinal, value, value.depth())
     }
 
-    /// Inserts before `index`, which is at most the array's length.
+    /// Inserts `values` into a JSON array before `index`, which is at most the array's length.
     pub(crate) fn insert(&mut self, array: &Node, index: u64, values: &[Json]) -> Result<()> {
         if !values
             .iter()
@@ -112,7 +112,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         Ok(())
     }
 
-    /// Removes a member or an element.
+    /// Removes a JSON object member or array element.
     pub(crate) fn remove(&mut self, node: &Node) -> Result<()> {
         self.remove_below(&node.address, node.record.may_have_children.into())?;
         self.remove_row(&node.address)
@@ -138,10 +138,10 @@ impl<'a, 'd> Editor<'a, 'd> {
         Ok(())
     }
 
-    /// Writes `value` at `address`. Deletes old descendant rows to a depth of at least `levels`, so that hidden rows cannot
-    /// reappear in the new value.
+    /// Writes a JSON value at `address`. First deletes the rows nested there, at least `levels` deep, so that rows left over from
+    /// concurrent writes cannot appear in the new value.
     fn write(&mut self, address: Address, ordinal: u64, value: &Json, levels: usize) -> Result<()> {
-        // Flatten first, so that the limits are checked before the expensive writes.
+        // Convert the value to rows first, so that size limits are checked before the expensive writes.
         let mut rows = Vec::new();
         self.flatten(address.clone(), ordinal, value, &mut rows)?;
         self.remove_below(&address, levels)?;

@@ -49,7 +49,7 @@ pub(super) struct Spacing<'a> {
 }
 
 impl Json {
-    /// Parses JSON text. If `floats` is set, the leading numbers of each array are rounded to that format.
+    /// Parses JSON text. If `floats` is set, the numbers at the start of each array are rounded to that floating-point precision.
     pub(crate) fn parse(text: &str, floats: Option<FloatFormat>) -> Result<Json, ParseError> {
         let mut builder = Builder {
             floats,
@@ -202,7 +202,7 @@ impl Printer<'_> {
 
 struct Builder<'a> {
     floats: Option<FloatFormat>,
-    /// The text after the last number.
+    /// The JSON source text after the most recently parsed number.
     unread: &'a str,
     values: usize,
     growth: Growth,

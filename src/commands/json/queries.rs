@@ -53,7 +53,7 @@ pub(super) fn get(call: &Call, view: &mut View) -> Answer {
             if needs_resp3 {
                 lists
             } else {
-                // In RESP2, Redis ignores a format that follows a path.
+                // For RESP2 clients, Redis ignores a `FORMAT` option that follows a path, and replies with JSON text.
                 let text = match gather(&mut document, &paths) {
                     Err(refused @ CommandError::Refused(_)) => refused.into_reply(),
                     value => ReplyFormat::Text.reply(value?, &spacing)?,
@@ -126,7 +126,7 @@ pub(super) fn mget(call: &Call, view: &mut View) -> Answer {
     Ok(listed(results))
 }
 
-/// The reply when a legacy path matches nothing.
+/// The reply when a legacy JSON path (one without `$`) matches nothing.
 #[derive(PartialEq)]
 enum IfAbsent {
     /// Reply nil, also for a malformed path.

@@ -21,7 +21,7 @@ impl<L: KeyReader> Document<'_, L> {
         self.follow(&path.parse()?)
     }
 
-    /// Like `select`, but returns `None` for a malformed path, which some Redis commands treat as no match.
+    /// Returns the JSON values that `path` matches, or `None` for a malformed path, which some commands treat as no match.
     pub(crate) fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
         path.parse()
             .ok()

@@ -69,7 +69,7 @@ impl Address {
         self.below(1, &[&[step]])..self.below(1, &[&[step + 1]])
     }
 
-    /// Returns the range of all rows exactly `levels` below this address, including hidden rows.
+    /// Returns the row range of all JSON values nested exactly `levels` below this one, whatever their parents' types.
     pub(crate) fn descendants(&self, levels: usize) -> Range<Address> {
         self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[ELEMENT + 1]])
     }
@@ -91,14 +91,14 @@ impl Address {
     }
 }
 
-/// The content of a row.
+/// The decoded row of one JSON value.
 #[derive(Clone)]
 pub(super) struct Record {
-    /// Arrays and objects are empty here, because their children have separate rows.
+    /// The JSON value. An array or object is empty here, because its children have separate rows.
     pub(crate) value: Json,
     pub(crate) ordinal: u64,
     pub(crate) next_ordinal: u64,
-    /// Also true for a scalar with concurrent versions, which may be arrays or objects.
+    /// True for an array or object, and for a scalar with siblings, since a sibling may be an array or object.
     pub(crate) may_have_children: bool,
 }
 

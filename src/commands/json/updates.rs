@@ -27,7 +27,7 @@ fn update<T>(
     let mut editor = Editor::open(draft, call.arg(1))?.ok_or(NO_KEY)?;
     let mut results = Vec::new();
     for node in editor.document.select(path)? {
-        // A path can select a value twice.
+        // Read the value again, because a path can match it twice and the first update may have changed it.
         let node = if results.is_empty() {
             node
         } else {
@@ -76,7 +76,7 @@ fn calculate(
         let Some(number) = node.shallow().as_f64() else {
             return Ok(None);
         };
-        // Only in arrays does Redis calculate with unsigned integers.
+        // Redis uses unsigned 64-bit arithmetic only for numbers that are array elements.
         let in_array = node
             .parent
             .as_ref()
@@ -175,7 +175,8 @@ pub(super) fn arrappend(call: &Call, draft: &mut Draft) -> Answer {
     reply_to(path, results, NO_ARRAY)
 }
 
-/// One path component of a sort key that reproduces Redis' order of array updates: nested arrays and higher indexes first.
+/// One component of a JSON path, ordered so that sorting paths gives Redis' order of array updates: nested arrays and higher
+/// indexes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Turn {
     Member(Vec<u8>),

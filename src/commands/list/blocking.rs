@@ -107,7 +107,7 @@ const FOR_COUNTED: &Waits = &Waits {
     ..*FOR_ANY
 };
 
-/// Never blocks. Declared so that `LMPOP` tries its keys in order, as the blocking commands do.
+/// A blocking specification that never blocks. It makes `LMPOP` try its keys in order, as `BLMPOP` does.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Counted::parse(call, 1).map(|_| None),
     alone: |call, at| counted_alone(call, 1, at),

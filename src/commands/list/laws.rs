@@ -58,7 +58,7 @@ fn act(side: &mut TestReplica, name: char, steps: &[Step]) -> Vec<String> {
     put
 }
 
-/// Elements of `of` that are in `list`, in the order of `list`.
+/// Returns `list` filtered to the elements that also occur in the list `of`.
 fn among(list: &[String], of: &[String]) -> Vec<String> {
     list.iter()
         .filter(|element| of.contains(element))
@@ -69,8 +69,8 @@ fn among(list: &[String], of: &[String]) -> Vec<String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Over one or two rounds, the replicas converge. The merged list has exactly the elements that neither removed, and
-    /// preserves each replica's order.
+    /// After concurrent edits and a merge, both replicas hold the same list. It has exactly the elements that neither removed,
+    /// and preserves each replica's order.
     #[test]
     fn concurrent_list_edits_converge_and_preserve_each_replicas_order(
         before in steps(),

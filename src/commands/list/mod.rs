@@ -1,7 +1,7 @@
 //! List commands. Each element is a row keyed by its position. Concurrent pushes all survive, in the same order on every replica.
 //! If two replicas pop an element concurrently, both deliver it.
 //!
-//! Commands are atomic over any keys. The fallback for a move between partitions is a push followed by a removal.
+//! List commands are atomic over any keys. If a move between partitions cannot run as one step, it is a push and then a removal.
 
 mod blocking;
 mod inner;

@@ -15,7 +15,6 @@ use crate::model::key_reader::HeldKind;
 use crate::model::{Draft, Element, Fault, KeyReader};
 use crate::resp::Reply;
 
-/// An end of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     Left,
@@ -230,7 +229,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
     };
     let text = element.text(draft.now());
     if source == target && (held.count == 1 || from == to) {
-        // The element would return to the same position, so rewrite it in place.
+        // The move pops and pushes at the same position of one list, so rewrite the element in place.
         let name = &element.name;
         put_persistent(draft, source, Kind::List, name, text.clone())?;
         return Ok(Reply::Bulk(text));

@@ -1,4 +1,4 @@
-//! Walking a list from one of its ends, a page at a time.
+//! Iterates over a list from either end, reading rows in batches.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use crate::commands::elements::break_if;
 use crate::model::key_reader::{HeldKind, PAGE, Span};
 use crate::model::{Element, Fault, KeyReader};
 
-/// The first page is small, because most commands need only a few elements at one end.
+/// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.
 const FIRST_PAGE: usize = 8;
 
 /// Calls `each` for every element of a list, starting from one end, until it returns `Break`.

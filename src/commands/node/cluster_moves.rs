@@ -9,7 +9,7 @@ use crate::commands::core::facts::ClusterFacts;
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
-/// Builds the notification of slots moved since `before`. Returns `None` unless a node has lost all its slots.
+/// Builds the `SMIGRATED` push for slots that moved between two topologies. Returns `None` unless a node lost all its slots.
 pub(crate) fn notice(
     before: &ClusterFacts,
     now: &ClusterFacts,

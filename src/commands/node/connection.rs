@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_3_switches_and_describes_the_server() {
+    fn hello_3_switches_to_resp3_and_describes_the_server() {
         let mut bench = Bench::new();
         bench.check(
             "HELLO 3",
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_is_worded_as_in_redis() {
+    fn auth_replies_and_errors_match_redis() {
         let mut open = Bench::new();
         open.check("AUTH x", &format!("-{NO_PASSWORD_SET}\r\n"));
         open.check("AUTH default x", "+OK\r\n");

@@ -38,7 +38,7 @@ fn set_option(follower: &mut Follower, option: &Bytes, value: &Bytes) -> Result<
         b"rdb-filter-only" => {
             return Err(format!("ERR Unsupported rdb-filter-only option: {}", shown(value)).into());
         }
-        // Only Valkey states its version.
+        // Only Valkey replicas send `REPLCONF version`, so the value is a Valkey version.
         b"version" => {
             let release: Vec<u64> = value
                 .split(|byte| *byte == b'.')

@@ -69,7 +69,7 @@ fn is_selected(title: &str, asked: &[String]) -> bool {
         })
 }
 
-/// Shown only while `HOTKEYS` has results.
+/// The `Hotkeys` section of `INFO`, shown only while `HOTKEYS` is measuring or has results.
 const HOTKEYS: Section = ("Hotkeys", |facts, lines| {
     let is_active = facts.hotkeys == Some(true);
     lines.add("hotkeys-tracking-active", u8::from(is_active));
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_are_shown_by_default_by_name_or_all() {
+    fn info_selects_default_named_or_all_sections() {
         assert_eq!(titles(&[]), titles(&["default"]));
         assert_eq!(
             (

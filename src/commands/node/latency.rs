@@ -96,7 +96,7 @@ fn named(name: &[u8], host: &dyn Host) -> Option<LatencyEvent> {
         .find(|event| event.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// Rows and columns of a graph.
+/// The height and width of `LATENCY GRAPH`, in characters.
 const GRAPH: (u64, usize) = (4, 80);
 
 /// Draws one column per sample, newest on the right, scaled to the largest sample.
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_is_cumulative_and_can_be_narrowed_to_commands() {
+    fn latency_histogram_is_cumulative_and_can_be_filtered_by_command() {
         let mut bench = Bench::new();
         let of = |command: &str| Histogram {
             command: command.into(),

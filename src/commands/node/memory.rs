@@ -70,7 +70,7 @@ fn usage(call: &Call, view: &mut View) -> Answer {
     Ok(int_reply(stored_bytes(key, view)?))
 }
 
-/// Bytes of a key's rows and pages. Those of a large collection are estimated from its first rows.
+/// Returns the stored size of a key in bytes. A large collection's size is estimated from its first rows.
 pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, CommandError> {
     let head = view.head_row(key);
     let mut bytes = row_bytes(&head, &*view.cell(key)?);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn stats_have_redis_names_in_both_protocols() {
+    fn memory_stats_uses_redis_field_names_in_resp2_and_resp3() {
         let mut bench = Bench::new();
         bench.host.facts.memory = MemoryFacts {
             used: 200,

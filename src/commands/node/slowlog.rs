@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_count_is_refused() {
+    fn slowlog_get_rejects_an_invalid_count() {
         let mut bench = Bench::new();
         bench.check(
             "SLOWLOG GET -2",

@@ -29,7 +29,7 @@ use super::verify::{Caller, may_call, verify};
 pub struct Around<'a> {
     /// The client whose rights apply; `None` for unrestricted access.
     pub(crate) caller: Option<Caller<'a>>,
-    /// Whether the node is full, so that the script's first write is rejected if it adds data.
+    /// Whether the node has reached its data limit. If so, the script's first write is rejected if it adds data.
     pub(crate) is_full: bool,
     /// Decides when the script must stop.
     pub(crate) overseer: Arc<dyn Overseer>,
@@ -70,8 +70,8 @@ pub struct What<'a> {
 /// Runs a script, collecting its writes in `draft`.
 ///
 /// # Errors
-/// Fails with [`Obstacle::OtherRegion`], on a storage fault, or if the script was stopped. The caller must then discard the
-/// draft.
+/// Fails on a storage fault, if the script was stopped, or if it needs a region outside the draft ([`Obstacle::OtherRegion`]).
+/// The caller must then discard the draft.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
     // A script's `SELECT` ends with the script.
     draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
@@ -105,7 +105,7 @@ fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
         &mut host,
     );
     match host.end {
-        // Check for a stop request: the script may have finished before noticing it, or returned a different reply.
+        // Fail if the script was asked to stop, even if it finished before noticing the request.
         None => match overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),
             None => Ok(reply),
@@ -155,7 +155,7 @@ impl SinglePartitionRun<'_, '_, '_> {
         (self.draft.scope().covers_all() || names_its_keys()) && call.keys().all(covers)
     }
 
-    /// Runs a command that needs no rows, such as `PUBLISH` or `TIME`. Returns `None` if the command needs the server.
+    /// Runs a script's command that needs no rows, such as `PUBLISH` or `TIME`. Returns `None` if it cannot run in this draft.
     fn plain(&mut self, call: &Call) -> Option<Reply> {
         match call.spec.in_script {
             InScript::Publishes | InScript::PublishesToShard => {

@@ -68,7 +68,7 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
     Ok(spec)
 }
 
-/// The error, if the flags in a script's first line forbid this call.
+/// Returns an error reply if the flags in the script's shebang line forbid running it this way.
 pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) -> Option<Reply> {
     if permissions.no_cluster && mode == ClientMode::Cluster {
         return Some(Reply::error(

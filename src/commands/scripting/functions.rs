@@ -31,7 +31,6 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
     .flags(RUNS)
 }
 
-/// `FUNCTION` and its subcommands.
 pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, Handler::Container)
     .doc("Manages functions.", "7.0.0", "Depends on subcommand.")
     .categories(&[])

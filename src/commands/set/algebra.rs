@@ -122,7 +122,7 @@ pub(crate) fn combine(
 
 type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
 
-/// Returns the members of the first set that are in all other sets if `wanted` is true, or otherwise in none.
+/// Returns up to `most` members of the sets' intersection if `wanted` is true, and otherwise of their difference.
 fn among(
     reader: &mut impl KeyReader,
     sets: &Sets,

@@ -1,8 +1,8 @@
 //! Set commands. Each member is a row. An addition survives a concurrent removal, which deletes only the versions that it has
 //! seen.
 //!
-//! All sets of a command are read at a single point in time. The fallback across partitions reads each set separately, and then
-//! writes the result at one coordinator.
+//! A command reads all its sets at a single point in time. If they span partitions and the command cannot run as one step, each
+//! set is read separately, and the result is then written at one coordinator.
 
 mod algebra;
 

@@ -1,4 +1,4 @@
-//! XADD and XTRIM.
+//! `XADD` and `XTRIM`, which append and trim stream entries.
 //!
 //! With `~`, trimming may keep extra entries. As in Redis, it removes whole blocks of `stream-node-max-entries`, so most `XADD`
 //! calls need not read any entries.
@@ -18,7 +18,7 @@ use crate::model::key_reader::PAGE;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
-/// Returns Redis' default `LIMIT` for trimming with `~`: 100 blocks, up to a million entries.
+/// Returns Redis' default `LIMIT` for approximate trimming: 100 blocks of `block` entries, at most a million entries.
 fn usual_limit(block: u64) -> u64 {
     match block {
         0 => 10_000,
@@ -295,7 +295,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         stream.len,
         draft.stream_settings().block,
     );
-    // Approximate trimming removes whole blocks, but may also remove a partial last block.
+    // Approximate trimming (`~`) removes only whole blocks of entries, unless it empties the stream.
     let allowed = |most: u64| {
         if trim.about && most < len {
             whole_blocks(before, most, block)
@@ -343,7 +343,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     Ok(going.len() as i64)
 }
 
-/// Removes up to `most` entries as the reference policy allows. Each entry is examined anyway, so `~` trims exactly, as in Redis.
+/// Trims up to `most` entries one by one, for the `DELREF` and `ACKED` options. As in Redis, `~` then trims exactly.
 fn trim_singly(
     draft: &mut Draft,
     stream: &mut Opened,

@@ -58,7 +58,7 @@ impl References {
         Ok(References { policy, groups })
     }
 
-    /// Returns the highest id that the policy allows to be deleted.
+    /// Returns the highest entry id that may be deleted. With `ACKED`, this is the last id delivered to every consumer group.
     pub(super) fn horizon(&self) -> Id {
         let delivered = self.groups.iter().map(|group| group.last).min();
         delivered
@@ -66,7 +66,8 @@ impl References {
             .unwrap_or(Id::MAX)
     }
 
-    /// Applies the policy to an id. Returns whether its entry may be deleted.
+    /// Returns whether entry `id` may be deleted: `ACKED` requires all groups' acknowledgement. `DELREF` drops it from pending
+    /// lists.
     pub(super) fn release(
         &self,
         draft: &mut Draft,
@@ -115,7 +116,7 @@ pub(super) fn xackdel(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Array(vec![NOT_FOUND; ids.len()]))
 }
 
-/// `[KEEPREF | DELREF | ACKED] IDS numids id [id ...]`, in either order.
+/// Parses the clauses `[KEEPREF | DELREF | ACKED]` and `IDS numids id [id ...]`, in either order.
 fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandError> {
     let (mut policy, mut ids) = (None, None);
     while let Some(word) = rest.next_arg() {
@@ -136,8 +137,8 @@ fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandErr
     Ok((policy.unwrap_or_default(), ids.ok_or(SYNTAX)?))
 }
 
-/// Deletes entries and returns a result code per id. With `acknowledging`, deletes only entries pending in that group, after
-/// acknowledging them.
+/// Deletes stream entries and returns a result code per id. If a consumer group is given (`XACKDEL`), only its pending entries
+/// are acknowledged and deleted.
 fn delete(
     draft: &mut Draft,
     stream: &mut Opened,

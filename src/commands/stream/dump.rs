@@ -160,7 +160,7 @@ pub(crate) fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> 
     Ok(producers.window != IdempotencyWindow::default() || producers.totals != Totals::default())
 }
 
-/// Decodes the versions of a stream's metadata row and merges them with [`Log::join`].
+/// Decodes and merges the versions of a stream's metadata row. Also returns the entry id at which they diverged, if any.
 pub(super) fn log_of(row: &Element, now: u64) -> Result<(Log, Option<Id>), Fault> {
     let sides: Vec<Log> = sides_of(row, now, Log::read)?
         .into_iter()
@@ -175,7 +175,7 @@ impl From<StreamId> for Id {
     }
 }
 
-/// Restores a stream to a key that does not exist. With `lacks_counters`, each group's `entries-read` is estimated.
+/// Restores a stream to a key that does not exist. For a payload from before Redis 7, each group's `entries-read` is estimated.
 pub(crate) fn restore_stream(
     draft: &mut Draft,
     key: &[u8],

@@ -1,7 +1,8 @@
 //! The storage format of consumer groups: one row per group, per consumer and per pending entry.
 //!
-//! Concurrent deliveries leave two versions of a group, and each replica has delivered only the entries that it knew. The merged
-//! group therefore resumes at the earlier position, and skips entries that the same replica both added and delivered.
+//! If two replicas deliver entries concurrently, a consumer group gets two versions, and each replica has delivered only the
+//! entries that it knew. The merged group therefore resumes at the earlier position, and skips entries that one replica both
+//! added and delivered.
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -17,7 +18,7 @@ use crate::model::summarize::{PENDING_ROW, put_name};
 const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;
 const CONSUMER_ROW: u8 = 2;
-/// The rows of idempotent producers: see `producers.rs`.
+/// The first byte of each row type that holds `XADD IDMP` deduplication state: see `producers.rs`.
 pub(crate) const WINDOW_ROW: u8 = 4;
 pub(crate) const TOTALS_ROW: u8 = 5;
 pub(crate) const QUEUE_ROW: u8 = 6;
@@ -41,7 +42,7 @@ pub(crate) enum SideRow {
     },
     Window,
     Totals,
-    /// An idempotent producer's queue, or one of its slots.
+    /// A row of the queue that orders an idempotent producer's messages by age.
     Queue,
     Message {
         producer: Bytes,
@@ -114,29 +115,29 @@ pub(crate) fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     name
 }
 
-/// Returns the name prefix for rows of type `first` that belong to the group or producer `owner`.
+/// Returns a row name prefix: the row type byte `first`, then the consumer group or producer name `owner`.
 pub(crate) fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
     let mut name = vec![first];
     put_name(&mut name, owner);
     name
 }
 
-/// After this many deliveries, a group's `pending_from` is recomputed.
+/// A consumer group's lowest pending id is recomputed after this many deliveries.
 const RECHECK_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ConsumerGroup {
-    /// Stored in the row's name, not in its value.
+    /// The consumer group's name, which is stored in the row's name instead of its value.
     pub(crate) name: Bytes,
     /// The last id that was delivered.
     pub(crate) last: Id,
-    /// Redis' `entries-read`: the number of entries added up to `last`, if known.
+    /// Redis' `entries-read`: the number of entries added up to the last delivered id, if known.
     pub(crate) read: Option<i64>,
-    /// Entries after `last` that were already delivered: for each writer, all its entries up to the given id.
+    /// Prevents redelivery after a merge rewinds the group: each actor's entries up to the given id were already delivered.
     pub(crate) passed: SmallVec<[(ActorId, Id); 0]>,
     /// No entry before this id is pending, so scans can skip the acknowledged ones.
     pub(crate) pending_from: Id,
-    /// Deliveries since `pending_from` was computed.
+    /// The number of deliveries since the group's lowest pending id was last computed.
     pub(crate) since: u64,
 }
 
@@ -182,7 +183,7 @@ impl ConsumerGroup {
         self.passed.sort();
     }
 
-    /// Whether an entry that `writer` added was delivered.
+    /// Returns whether the group has already delivered the entry `id` that `writer` added.
     pub(crate) fn has_passed(&self, id: Id, writer: ActorId) -> bool {
         id <= self.last
             || self
@@ -191,12 +192,12 @@ impl ConsumerGroup {
                 .any(|(actor, until)| *actor == writer && id <= *until)
     }
 
-    /// Advances the group to `id`, the next entry after `last`. `len` is the stream's length.
+    /// Records `id`, the next entry, as the group's last delivered id, and updates `entries-read`. `len` is the stream's length.
     pub(crate) fn advance(&mut self, id: Id, log: &Log, len: u64) {
-        // Redis 7.2 ignores a deletion just before this entry, and therefore undercounts.
+        // When emulating Redis 7.2, ignore deletions between the last delivered id and `id`; 7.2 undercounts `entries-read`.
         let from = if version::is_7_2() { id } else { self.last };
         self.read = match self.read {
-            // While the group is positioned before the first entry, its counter may be any value set by a client.
+            // Do not trust `entries-read` while the group is before the first entry: a client may have set it to any value.
             Some(read) if self.last >= log.first && !log.has_gap_behind(from, len) => {
                 Some(read.saturating_add(1))
             }
@@ -222,12 +223,12 @@ impl ConsumerGroup {
         }
     }
 
-    /// Lowers `pending_from` to include a newly pending entry.
+    /// Extends the lower bound of the group's pending ids to include the newly pending `id`.
     pub(crate) fn hold(&mut self, id: Id) {
         self.pending_from = id.min(self.pending_from);
     }
 
-    /// Counts deliveries, and returns whether `pending_from` is due to be recomputed.
+    /// Counts deliveries, and returns whether the group's lowest pending id is due to be recomputed.
     pub(crate) fn is_recheck_due(&mut self, delivered: usize) -> bool {
         self.since = self.since.saturating_add(delivered as u64);
         self.since >= RECHECK_AFTER
@@ -251,7 +252,7 @@ impl ConsumerGroup {
         out
     }
 
-    /// Reads what [`ConsumerGroup::to_bytes`] wrote.
+    /// Decodes a consumer group's row value.
     pub(crate) fn read(reader: &mut Reader) -> Decoded<ConsumerGroup> {
         let (last, pending_from, since) = (Id::read(reader)?, Id::read(reader)?, reader.varint()?);
         let read = read_optional(reader)?;
@@ -296,7 +297,7 @@ impl Consumer {
         out
     }
 
-    /// Reads what [`Consumer::to_bytes`] wrote.
+    /// Decodes a consumer's row value.
     pub fn read(reader: &mut Reader) -> Decoded<Consumer> {
         Ok(Consumer {
             seen: reader.varint()?,
@@ -333,8 +334,8 @@ impl PendingEntry {
         times.saturating_add(1).min(Self::MOST_TIMES)
     }
 
-    /// Encodes the row value. It starts with the consumer's name, from which the index row is derived. A released entry has an
-    /// empty name and an extra trailing byte, which 0.2.0 ignores.
+    /// Encodes a pending entry. The consumer's name comes first, because the per-consumer index is derived from it. An entry
+    /// released by `XNACK` has an empty name and an extra trailing byte, which version 0.2.0 ignores.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let consumer = self.consumer.as_deref().unwrap_or_default();
         let mut out = Vec::with_capacity(consumer.len() + 12);
@@ -345,7 +346,7 @@ impl PendingEntry {
         out
     }
 
-    /// Reads what [`PendingEntry::to_bytes`] wrote.
+    /// Decodes a pending entry's row value.
     pub(crate) fn read(reader: &mut Reader) -> Decoded<PendingEntry> {
         let len = reader.u16()?;
         let consumer = reader.take(len.into())?;
@@ -404,7 +405,8 @@ mod tests {
             prop_assert_eq!(PendingEntry::read(&mut Reader::new(pending.to_bytes().into())), Ok(pending));
         }
 
-        /// The merged group skips entries that their writer delivered, but never an entry that no replica could have delivered.
+        /// A merged consumer group skips entries that one replica both added and delivered, but never an entry that no replica
+        /// could have delivered.
         #[test]
         fn merged_group_skips_only_entries_known_to_be_delivered(
             lasts in proptest::collection::vec(1u64..50, 1..4),

@@ -1,4 +1,4 @@
-//! XGROUP.
+//! `XGROUP`: manages a stream's consumer groups and their consumers.
 
 use super::group::{Consumer, ConsumerGroup};
 use super::id::Id;

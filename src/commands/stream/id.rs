@@ -112,7 +112,7 @@ impl Id {
         put_varint(out, self.number());
     }
 
-    /// Reads what [`Id::put`] wrote.
+    /// Decodes a stream id from two varints.
     pub fn read(reader: &mut Reader) -> Decoded<Id> {
         Ok(Id::new(reader.varint()?, reader.varint()?))
     }

@@ -1,4 +1,4 @@
-//! XINFO.
+//! `XINFO`: reports on streams, consumer groups and consumers.
 
 use super::group::ConsumerGroup;
 use super::id::Id;

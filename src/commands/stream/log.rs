@@ -4,8 +4,9 @@
 //! Concurrent writers leave two versions of the metadata row. These identify the id after which their entries may have diverged.
 //! Consumer groups resume reading from that id.
 //!
-//! The next write rewinds the groups to the point of divergence and records how far each replica had delivered, so a group misses
-//! no entry and repeats few. The row also stores the first entry's id, so that reads skip trimmed rows.
+//! After concurrent writes to a stream, the next write rewinds its consumer groups to the id at which the replicas diverged, and
+//! records how far each replica had delivered. A group thus misses no entry and repeats few. The metadata also stores the first
+//! entry's id, so that reads skip trimmed rows.
 
 use smallvec::SmallVec;
 
@@ -13,7 +14,7 @@ use super::id::Id;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 
-/// The length of the writer history. Versions that diverged more writer changes ago are treated as having no common history.
+/// How many recent writers a stream's metadata lists. Concurrent versions that share none are assumed to differ from the start.
 const WRITERS: usize = 4;
 
 /// A stream's metadata.
@@ -21,7 +22,7 @@ const WRITERS: usize = 4;
 pub struct Log {
     /// The last id that was generated, or set by `XSETID`.
     pub last: Id,
-    /// The first entry's id. It is `0-0` if the stream is empty or was merged with an empty version.
+    /// The first entry's id. It is `0-0` if the stream is empty, or was empty in one of the merged concurrent versions.
     pub first: Id,
     /// The highest id that XDEL removed.
     pub(crate) deleted: Id,
@@ -64,7 +65,7 @@ impl Log {
         let of = |id: fn(&Log) -> Id| sides.iter().map(id);
         let joined = Log {
             last: of(|side| side.last).max().unwrap_or_default(),
-            // An empty version yields `0-0`, so the next scan starts at the beginning.
+            // If the stream is empty in one version, the minimum is `0-0`, and scans start at the beginning.
             first: of(|side| side.first).min().unwrap_or_default(),
             deleted: of(|side| side.deleted).max().unwrap_or_default(),
             added: sides.iter().fold(parted.1, |sum, side| {
@@ -138,7 +139,7 @@ impl Log {
         out
     }
 
-    /// Reads what [`Log::to_bytes`] wrote.
+    /// Decodes the value of a stream's metadata row.
     pub fn read(reader: &mut Reader) -> Decoded<Log> {
         let [last, first, deleted] = [Id::read(reader)?, Id::read(reader)?, Id::read(reader)?];
         let (added, count) = (reader.varint()?, reader.count()?);
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_versions_diverge_at_the_earliest_change_of_writer() {
+    fn merging_stream_metadata_finds_the_id_where_concurrent_writers_diverged() {
         let common = write(&Log::default(), 1, 1..=100);
         let (stayed, cut) = (write(&common, 1, 101..=110), write(&common, 2, 101..=105));
         let (joined, parted) = Log::join(&[stayed.clone(), cut.clone()]);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_versions_without_a_common_writer_diverge_at_the_start() {
+    fn merging_independently_created_streams_reports_divergence_from_id_zero() {
         let [one, other] = [1, 2].map(|actor| write(&Log::default(), actor, 1..=3));
         assert_eq!(Log::join(&[one.clone(), other]).1, Some(Id::MIN));
         assert_eq!(Log::join(std::slice::from_ref(&one)), (one, None));

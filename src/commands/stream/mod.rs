@@ -407,14 +407,14 @@ fn range(call: &Call, view: &mut View, way: Way) -> Answer {
     }
 }
 
-/// Streams the entries of a range as a reply, limited to `count` ids.
+/// Returns a streamed reply with the entries in an id range, limited to `count` distinct ids.
 fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) -> Answer {
     let most = usize::try_from(count).unwrap_or(usize::MAX);
     let mut read = || Ok::<_, Fault>(stream.scroll(view, span, way)?.take(most));
     let (counted, read, now) = (read()?, read()?, view.now());
     // Concurrent entries can share an id, so the reply's length requires a separate scan.
     let count = move || {
-        // Count errors too; otherwise the reply would end before the error and appear complete.
+        // Count a read error as an item; otherwise the streamed reply would end before the error and appear complete.
         counted
             .map(|entry| entry.map_or(1, |entry| shown(Id::MIN, &entry, now).count() as u64))
             .sum()

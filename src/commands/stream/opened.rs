@@ -59,7 +59,7 @@ impl<'k> Opened<'k> {
     /// Opens a stream to be read.
     ///
     /// # Errors
-    /// [`Fault::WrongKind`] when the key holds something else.
+    /// Returns [`Fault::WrongKind`] if the key is not a stream.
     pub(crate) fn read(reader: &mut impl KeyReader, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = reader.open(key, Kind::Stream)? else {
             return Ok(None);
@@ -118,7 +118,7 @@ impl<'k> Opened<'k> {
         self.put_side(draft, &[WINDOW_ROW], data)
     }
 
-    /// Writes a row that is not an entry.
+    /// Writes an auxiliary row of the stream, such as its metadata or a consumer group.
     pub(super) fn put_side(
         &self,
         draft: &mut Draft,
@@ -132,7 +132,7 @@ impl<'k> Opened<'k> {
         draft.remove_beside(self.key, Tag::STREAM_SIDE, row)
     }
 
-    /// Calls `each` for all rows that are not entries and whose names have `prefix`, passing the rest of the name.
+    /// Calls `each` for the stream's auxiliary (non-entry) rows whose names start with `prefix`, passing the rest of the name.
     pub(super) fn each_side(
         &self,
         reader: &mut impl KeyReader,
@@ -182,11 +182,11 @@ impl<'k> Opened<'k> {
         self.put_side(draft, LOG, self.log.to_bytes())
     }
 
-    /// Appends an entry. The caller must then call `put_log`.
+    /// Appends an entry. The caller must then save the stream's metadata with `put_log`.
     pub(crate) fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
-        // Record the writer first, so that its starting point is the previous last id.
+        // Record this node as the stream's writer before updating the last id, because the record stores the previous last id.
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {
@@ -197,7 +197,7 @@ impl<'k> Opened<'k> {
         Ok(())
     }
 
-    /// Removes an existing entry. The caller must then call `put_log`.
+    /// Removes an existing entry. The caller must then save the stream's metadata with `put_log`.
     pub(crate) fn remove(&mut self, draft: &mut Draft, id: Id) -> Result<(), Fault> {
         self.len = self.len.saturating_sub(1);
         draft.remove_beside(self.key, Kind::Stream.tag(), &id.name())
@@ -220,7 +220,7 @@ impl<'k> Opened<'k> {
         Ok(())
     }
 
-    /// An entry, if it is there.
+    /// Returns the stream entry with this id, if it exists.
     pub(crate) fn entry(
         &self,
         reader: &mut impl KeyReader,
@@ -294,7 +294,7 @@ impl<'k> Opened<'k> {
         })
     }
 
-    /// A group, if it is there.
+    /// Returns the consumer group with this name, if it exists.
     pub(crate) fn group(
         &self,
         reader: &mut impl KeyReader,
@@ -312,7 +312,7 @@ impl<'k> Opened<'k> {
         self.put_side(draft, &group_row(&group.name), group.to_bytes())
     }
 
-    /// Every group by name.
+    /// Returns all consumer groups, sorted by name.
     pub(crate) fn groups(&self, reader: &mut impl KeyReader) -> Result<Vec<ConsumerGroup>, Fault> {
         let groups = self.groups_by_side(reader)?.into_iter();
         Ok(groups
@@ -493,7 +493,7 @@ impl<'k> Opened<'k> {
         Ok(Some((first, first)))
     }
 
-    /// Creates or updates a consumer: sets its seen time and, if it `got` entries, its active time.
+    /// Creates or updates a consumer: sets its `seen-time` and, if it received entries, its `active-time`.
     pub(crate) fn note_consumer(
         &self,
         draft: &mut Draft,
@@ -519,7 +519,7 @@ impl<'k> Opened<'k> {
         from: Id,
         mut each: impl FnMut(Id) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        // The index also lists released entries under the empty consumer name, so scan the pending rows instead.
+        // The index cannot distinguish a consumer named "" from entries released by `XNACK`, so scan the pending rows.
         if consumer.is_empty() {
             let now = reader.now();
             return self.walk_pending(reader, group, from, |name, row| {
@@ -586,8 +586,8 @@ impl<'k> Opened<'k> {
         Ok(count)
     }
 
-    /// Calls `each` for every row of `tag` with the name prefix `begin`, passing the rest of the name, until it returns `Break`.
-    /// For names that end with an id, the scan starts at `from`.
+    /// Scans the stream's rows of type `tag` whose names start with `begin`, and passes each row and the rest of its name to
+    /// `each`. If the names end with an entry id, the scan starts at id `from`.
     pub(super) fn beside(
         &self,
         reader: &mut impl KeyReader,
@@ -635,7 +635,7 @@ pub(crate) struct PendingPages<'a> {
 }
 
 impl<'a> PendingPages<'a> {
-    /// Starts at `from`. `expected` is a hint for the page size.
+    /// Starts a scan of pending entries at id `from`. `expected` estimates how many are needed, and sets the batch size.
     pub(crate) fn new(
         group: &'a ConsumerGroup,
         consumer: Option<&'a Bytes>,
@@ -651,7 +651,7 @@ impl<'a> PendingPages<'a> {
         }
     }
 
-    /// The next page; none at the end.
+    /// Returns the next batch of pending entries, or `None` at the end.
     pub(crate) fn next(
         &mut self,
         reader: &mut impl KeyReader,
@@ -738,7 +738,7 @@ pub(crate) fn shown(id: Id, entry: &Element, now: u64) -> impl Iterator<Item = R
     shown_by(id, entry, now, |_| true)
 }
 
-/// Like [`shown`], but only for the versions whose writer satisfies `by`.
+/// Renders a stream entry as replies, one for each concurrent version whose writer passes the filter `by`.
 pub(crate) fn shown_by(
     id: Id,
     entry: &Element,
@@ -761,7 +761,7 @@ pub(crate) fn fields(data: &Bytes) -> Vec<Reply> {
     field_texts(data).map(Reply::Bulk).collect()
 }
 
-/// [`fields`] as bytes.
+/// Decodes a stream entry into alternating field names and values, as bytes.
 pub(super) fn field_texts(data: &Bytes) -> impl Iterator<Item = Bytes> + use<> {
     let mut reader = Reader::new(data.clone());
     std::iter::from_fn(move || {

@@ -219,7 +219,7 @@ fn elapsed(now: u64, then: u64) -> i64 {
     signed(now).saturating_sub(signed(then))
 }
 
-/// Returns whether an entry was released or has been idle for at least `least` milliseconds.
+/// Returns whether a pending entry was released by `XNACK`, or has been idle for at least `least` milliseconds.
 fn is_idle(pending: &PendingEntry, now: u64, least: i64) -> bool {
     pending.consumer.is_none() || elapsed(now, pending.delivered) >= least
 }

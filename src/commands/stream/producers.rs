@@ -28,11 +28,11 @@ use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
 use crate::model::{Draft, Element, Fault, KeyReader, Span};
 use crate::resp::Reply;
 
-/// How many existing queues are cleaned up per new producer. More than one, so that abandoned queues are removed faster than they
-/// are created.
+/// How many existing producers have their expired messages removed for each new idempotent producer. More than one, so that
+/// abandoned producers are removed faster than new ones appear.
 const SWEPT: usize = 3;
 
-/// The producers of an opened stream.
+/// A stream's deduplication state for idempotent producers (`XADD IDMP`).
 pub(super) struct Producers<'s> {
     stream: &'s Opened<'s>,
     pub(crate) window: IdempotencyWindow,
@@ -43,7 +43,7 @@ pub(super) struct Producers<'s> {
 pub(super) struct Totals {
     pub(crate) added: u64,
     pub(crate) duplicates: u64,
-    /// The producer at which the next sweep begins.
+    /// The producer at which the next cleanup of expired messages begins.
     sweep_from: Bytes,
 }
 
@@ -72,7 +72,7 @@ impl<'s> Producers<'s> {
         Ok(id.filter(|id| is_recent(*id, self.window, reader.now())))
     }
 
-    /// Records a new message, for which [`Producers::find`] returned `None`.
+    /// Records a producer's message for deduplication. The message must not be a duplicate.
     pub(crate) fn record(
         &mut self,
         draft: &mut Draft,
@@ -107,7 +107,7 @@ impl<'s> Producers<'s> {
         self.stream.put_side(draft, &[TOTALS_ROW], data)
     }
 
-    /// How many producers have messages within the window, and how many such messages there are.
+    /// Returns the number of producers with messages in the deduplication window, and the number of those messages.
     pub(crate) fn count(&self, reader: &mut impl KeyReader) -> Result<(u64, u64), Fault> {
         let (mut producers, mut messages, now) = (BTreeSet::new(), 0, reader.now());
         self.stream.each_side(reader, &[MESSAGE_ROW], |_, row| {
@@ -122,7 +122,7 @@ impl<'s> Producers<'s> {
         Ok((producers.len() as u64, messages))
     }
 
-    /// Removes the oldest messages that are outside the deduplication window. Returns the remaining range of queue slots.
+    /// Removes a producer's messages that have left the deduplication window. Returns the queue positions still in use.
     fn forget_oldest(
         &self,
         draft: &mut Draft,
@@ -131,7 +131,7 @@ impl<'s> Producers<'s> {
     ) -> Result<Range<u64>, Fault> {
         while !places.is_empty() {
             let place = place_row(producer, places.start);
-            // Each side of a network partition may have written this queue slot.
+            // One queue position can hold several messages, if both sides of a network partition wrote it.
             let messages = self
                 .stream
                 .sides(draft, &place, |it| Ok((Id::read(it)?, it.rest())))?;
@@ -147,7 +147,7 @@ impl<'s> Producers<'s> {
             }
             for (_, (id, name)) in messages {
                 let row = message_row(producer, &name);
-                // A later message may have reused the name.
+                // Delete the deduplication row only if it refers to this entry: a later message may have reused the id.
                 if read_row(draft, self.stream, &row, message_of)? == Some(id) {
                     self.stream.remove_side(draft, &row)?;
                 }
@@ -158,8 +158,8 @@ impl<'s> Producers<'s> {
         Ok(places)
     }
 
-    /// Returns the next occupied queue slot after a gap. The gap can be large if one side of a network partition restarted the
-    /// queue.
+    /// Returns the next occupied position in a producer's message queue. Many positions can be empty if one side of a network
+    /// partition restarted the queue's numbering.
     fn next_place(
         &self,
         draft: &mut Draft,

@@ -1,4 +1,4 @@
-//! XREAD and XREADGROUP.
+//! `XREAD` and `XREADGROUP`, which read stream entries directly or through a consumer group.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -25,10 +25,10 @@ pub(crate) struct Reading<'a> {
     pub(crate) at: usize,
     /// How many streams there are.
     pub(crate) streams: usize,
-    /// For how long to wait for entries, if at all.
+    /// The timeout of the `BLOCK` option; `None` if the command does not block.
     pub(crate) block: Option<BlockTimeout>,
     args: &'a [Bytes],
-    /// Group and consumer.
+    /// The group and consumer names of `XREADGROUP`.
     pub(crate) group: Option<(&'a Bytes, &'a Bytes)>,
     /// Maximum number of entries per stream.
     count: u64,
@@ -142,7 +142,7 @@ fn question(call: &Call) -> u128 {
     hash.digest128()
 }
 
-/// XREAD waits for entries.
+/// The blocking behaviour of `XREAD`, which waits for new entries.
 pub(super) const FOR_ENTRIES: &Waits = &Waits {
     kind: Some(Kind::Stream),
     ..FOR_ANYTHING
@@ -154,7 +154,7 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     keys: |call| keys(call.args),
     kind: None,
     question: Some(question),
-    // Each retry reads all pending entries, so retry less often for a long idle time.
+    // With `CLAIM`, poll for idle entries. Each poll reads all pending entries, so poll less often for a long idle time.
     retry_after: |call| {
         let idle = Reading::parse(call).ok()?.claim?;
         Some(Duration::from_millis((idle / 10).clamp(100, 1_000)))
@@ -395,7 +395,7 @@ impl Reader<'_, '_> {
         Ok(found)
     }
 
-    /// Takes over idle entries: released ones first, then those that have waited longest. Returns how many.
+    /// Claims pending entries: first those released by `XNACK`, then the longest idle. Returns the number claimed.
     fn claim(&self, draft: &mut Draft, found: &mut Vec<Reply>) -> Result<u64, Fault> {
         let Some(least_idle) = self.asked.claim else {
             return Ok(0);
@@ -438,8 +438,8 @@ impl Reader<'_, '_> {
         Ok(claimed)
     }
 
-    /// Whether to record the attempt of a consumer that got no entries. Blocked consumers retry
-    /// periodically; if each retry wrote the row, it would wake all the others.
+    /// Returns whether to update the `seen-time` of a consumer that received no entries. Blocked consumers update it at most once
+    /// a second, because each write wakes all other blocked consumers.
     fn is_to_be_noted(&self, draft: &mut Draft) -> Result<bool, Fault> {
         const LATELY_MS: u64 = 1_000;
         let known = self.stream.consumer(draft, &self.group, self.consumer)?;

@@ -132,7 +132,7 @@ fn idempotency_records_expire_and_abandoned_producers_are_cleaned_up() {
     let second = replica.run("XADD s IDMP p 1 * f v");
     assert_ne!(second, first);
     assert_eq!(replica.run("XADD s IDMP p 1 * f v"), second);
-    // Ten producers are within the window at any time.
+    // With one new producer every 10 s, ten are inside the 100 s deduplication window at any time.
     for producer in 0..200 {
         replica.now += 10_000;
         replica.run(&format!("XADD s IDMP p{producer} 1 * f v"));

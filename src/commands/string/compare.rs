@@ -20,7 +20,7 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// The comparison that an option names.
+    /// Parses `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
     pub(super) fn named(word: &[u8]) -> Option<Comparison> {
         let all = [
             ("IFEQ", true, false),

@@ -1,6 +1,6 @@
 //! INCREX: an increment within bounds, together with an expiry.
 //!
-//! An integer is added to the counter as by `INCRBY`, and a float is written as by `INCRBYFLOAT`.
+//! `INCREX` applies an integer increment like `INCRBY`, and a floating-point increment like `INCRBYFLOAT`.
 
 use bytes::Bytes;
 
@@ -64,7 +64,7 @@ impl<'a> Options<'a> {
         Ok(it)
     }
 
-    /// The deadline that the key gets if the increment is applied.
+    /// Returns the expiry time that the key gets if the increment is applied.
     fn new_deadline(
         &self,
         call: &Call,

@@ -114,7 +114,7 @@ impl Table {
             let (above, row) = table.cells.split_at_mut((i + 1) * table.width);
             let above = above.get(i * table.width..).unwrap_or_default();
             let mut left = 0;
-            // Each cell together with the one above it and the one above to the left.
+            // Fill one row of the LCS table. `above` holds each cell's upper-left and upper neighbours.
             for ((cell, above), other) in row.iter_mut().skip(1).zip(above.windows(2)).zip(other) {
                 left = if byte == other {
                     above[0] + 1
@@ -135,7 +135,7 @@ impl Table {
         self.cells.last().map_or(0, |len| *len as usize)
     }
 
-    /// The common runs, last one first.
+    /// Returns the matching substrings that form the longest common subsequence, last one first.
     fn matches(&self, one: &[u8], other: &[u8]) -> Vec<Match> {
         let mut found: Vec<Match> = Vec::new();
         let (mut i, mut j) = (one.len(), other.len());

@@ -158,7 +158,8 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Bulk(text))
 }
 
-/// Writes `value` with an expiry time. A past time deletes the key instead, because an expiry does not hide writes made after it.
+/// Writes `value` with an expiry time. A past time deletes the key instead, because a value written after its expiry time would
+/// stay visible.
 fn set_until(
     draft: &mut Draft,
     key: &[u8],

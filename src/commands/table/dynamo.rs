@@ -10,7 +10,6 @@ use crate::commands::dynamo::operate::{
 };
 use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
 
-/// The parent command `DYNAMO`.
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(
         "A container for commands about siblings, quorums and data placement.",

@@ -77,7 +77,7 @@ fn hash(name: &[u8]) -> u64 {
     mixed.wrapping_mul(ODD)
 }
 
-/// Returns a command's index in [`everything`]. Declarations are static, so their addresses identify them.
+/// Returns a command's index in the list of all commands. Declarations are static, so their addresses identify them.
 #[inline]
 pub(crate) fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();

@@ -44,7 +44,7 @@ pub struct Prefixed<'a> {
 }
 
 impl<'a> Prefixed<'a> {
-    /// Parses a call whose handler is `Handler::Prefix(options)`.
+    /// Parses a wrapper command such as `DYNAMO.WITH` into its options and the wrapped command.
     pub fn parse(call: &Call<'a>, options: PrefixOptions) -> Result<Prefixed<'a>, CommandError> {
         let (quorum, at) = options(call)?;
         let args = call.args.get(at..).unwrap_or_default();
@@ -58,7 +58,7 @@ impl<'a> Prefixed<'a> {
         })
     }
 
-    /// Returns `None` unless `call` is a valid prefix command that wraps a valid command.
+    /// Unwraps a `DYNAMO.WITH` or `DYNAMO.TRACE` call. Returns `None` for other commands and for invalid calls.
     #[inline]
     pub fn of(call: &Call<'a>) -> Option<Prefixed<'a>> {
         let Handler::Prefix(options) = call.spec.run else {

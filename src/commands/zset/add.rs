@@ -1,4 +1,4 @@
-//! ZADD and ZINCRBY.
+//! `ZADD` and `ZINCRBY`, which set and increment sorted set scores.
 
 use bytes::Bytes;
 
@@ -36,7 +36,7 @@ impl Conditions {
         Self::parse_options(rest, true)
     }
 
-    /// Accepts `GT`, `LT` and `INCR` only if `is_zadd`.
+    /// Parses the options of `ZADD` or `GEOADD`. Only `ZADD` accepts `GT`, `LT` and `INCR`.
     fn parse_options(rest: &mut Cursor, is_zadd: bool) -> Conditions {
         let mut asked = Self::default();
         loop {

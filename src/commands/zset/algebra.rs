@@ -21,7 +21,7 @@ enum Aggregate {
     Sum,
     Min,
     Max,
-    /// A sum in which every score is 1.
+    /// `AGGREGATE COUNT`: sums the inputs as if each of the member's scores were 1.
     Count,
 }
 

@@ -71,7 +71,7 @@ const FOR_COUNTED: &Waits = &Waits {
     ..*FOR_ANY
 };
 
-/// Never blocks. Declared so that `ZMPOP` tries its keys in order, as the blocking commands do.
+/// A blocking specification that never blocks. It makes `ZMPOP` try its keys in order, as `BZMPOP` does.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Popping::parse(call, 1).map(|_| None),
     alone: |call, at| counted_alone(call, 1, at),

@@ -141,7 +141,7 @@ impl RankWindow {
             let counted = self.scroll(view, key, held)?;
             Long::counted(
                 shape,
-                // Count errors too; otherwise the reply would end before the error and appear complete.
+                // Count a read error as an item; otherwise the streamed reply would end before the error and appear complete.
                 move || counted.count() as u64 * each as u64,
                 items,
             )
@@ -158,7 +158,7 @@ impl RankWindow {
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
-        // Never skip an error, because it may cover any number of unread rows.
+        // Apply the offset, but never skip a read error: it may stand for any number of unread rows.
         let wanted =
             move |(at, row): (usize, Result<_, Fault>)| (at >= skip || row.is_err()).then_some(row);
         Ok(Box::new(rows.enumerate().filter_map(wanted).take(take)))
@@ -214,7 +214,7 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Resu
     Ok(Reply::Int(members.len() as i64))
 }
 
-/// Members in order, with or without their scores.
+/// Builds a reply that lists the members, with or without their scores.
 pub(crate) fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
     if with_scores {
         Reply::Pairs(members.into_iter().map(Scored::pair).collect())

@@ -30,7 +30,7 @@ pub use members::score;
 pub(crate) use members::{RankWindow, Scored, place_at, replace, score_of};
 pub use table::TABLE;
 
-/// The members that a `STORE` command writes, computed from copies of its sources.
+/// Computes the members that `ZRANGESTORE`, `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE` stores.
 pub(crate) fn to_store(
     call: &Call,
     reader: &mut impl KeyReader,

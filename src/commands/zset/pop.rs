@@ -55,7 +55,7 @@ pub(crate) struct Popping<'a> {
 }
 
 impl<'a> Popping<'a> {
-    /// `numkeys key [key ...] <MIN | MAX> [COUNT count]`, from argument `at` on.
+    /// Parses `numkeys key [key ...] <MIN | MAX> [COUNT count]`, starting at argument `at`.
     pub(crate) fn parse(call: &Call<'a>, at: usize) -> Result<Popping<'a>, CommandError> {
         let (keys, max, count) = parse_mpop(call, at, [("MIN", false), ("MAX", true)])?;
         Ok(Popping { keys, max, count })

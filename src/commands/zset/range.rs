@@ -77,7 +77,7 @@ impl RangeBound {
         }
     }
 
-    /// Converts the bound to an index key of a half-open range, for members with the encoded score `at`.
+    /// Converts a lexical bound to the inclusive start or exclusive end key in the score index. `at` is the encoded score.
     fn place(&self, at: u64, is_end: bool) -> Bytes {
         match self {
             RangeBound::First => place_at(at, b""),
@@ -277,8 +277,8 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// Parses the range and options after the key at `at`. Older commands fix `by` and the
-    /// direction, and take no options for them. Storing commands always keep the scores.
+    /// Parses the range and options after the key at position `at`. For commands such as `ZREVRANGEBYSCORE`, `own` fixes the
+    /// range type and direction. `ZRANGESTORE` (`stores`) always keeps the scores.
     fn parse(
         call: &Call,
         at: usize,
@@ -348,7 +348,7 @@ pub(super) fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Ans
     Ok(shown(asked.read(view, key)?, asked.with_scores))
 }
 
-/// What ZRANGESTORE writes.
+/// Computes the members that `ZRANGESTORE` stores.
 pub(crate) fn to_store(
     call: &Call,
     reader: &mut impl KeyReader,

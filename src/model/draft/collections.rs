@@ -19,8 +19,8 @@ use crate::base::kind::Tag;
 use crate::causality::{KeySummary, KindSummary};
 use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
-/// Of collections of so many rows it is told at once what others have counted in them, and what is removed of that. Of larger
-/// ones the replica keeps it to itself until it is known what others did at the same time: see `replica::apply::seen`.
+/// Deleting a collection of up to this many rows replicates tombstones for other actors' counter sums immediately. For a larger
+/// one, the sums are saved locally until all concurrent increments are known: see `replica::apply::seen`.
 pub(crate) const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
@@ -78,7 +78,7 @@ impl Draft<'_> {
         })
     }
 
-    /// Replaces the element value that the command read, as HINCRBYFLOAT does: see [`Draft::amend`].
+    /// Replaces the element value that the command read and keeps any siblings, as HINCRBYFLOAT does.
     pub(crate) fn amend_element(
         &mut self,
         key: &[u8],
@@ -148,7 +148,7 @@ impl Draft<'_> {
         })
     }
 
-    /// Removes a row written by [`Draft::put_beside`]. The collection must have other rows left.
+    /// Removes a metadata row of a collection, such as a stream's consumer group. The collection must have other rows left.
     pub(crate) fn remove_beside(&mut self, key: &[u8], tag: Tag, name: &[u8]) -> Result<(), Fault> {
         self.editor()
             .change(key, tag, name, |edit| edit.clear_out())
@@ -358,7 +358,7 @@ impl Draft<'_> {
                         .change(key, held.kind.tag(), &name, |edit| edit.clear_out())?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
-                    // An empty change removes the element's expired versions, which its index row still reflects.
+                    // Even a no-op edit removes the element's expired versions, and so updates its index row.
                     self.editor().change(key, held.kind.tag(), &name, |_| ())?;
                     reaped += 1;
                 }

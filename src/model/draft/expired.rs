@@ -20,7 +20,7 @@ impl Draft<'_> {
         expired.map(|row| row.key.clone()).collect()
     }
 
-    /// Deletes all expired data of a key returned by [`Draft::expired_keys`].
+    /// Deletes all expired data of the key whose head row is `head`.
     pub(crate) fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;

@@ -78,22 +78,22 @@ impl RowRange {
 /// the elements here.
 #[derive(Default)]
 pub(super) struct KeyChanges {
-    /// Positions of the draft's rows that were loaded or changed since the last update.
+    /// Indexes of the draft's rows that were loaded or changed since this sorted overlay was last updated.
     pub(crate) stale: Vec<usize>,
     /// The draft's rows that are not empty.
     rows: BTreeMap<Bytes, Arc<Cell>>,
-    /// Stored rows that the draft's rows replace, and whether each counts in ranks.
+    /// The stored rows that the draft overrides, and whether each held an element (which rank queries count).
     replaced: BTreeMap<Bytes, bool>,
     /// Disjoint ranges in which the draft has replaced every stored row. They let a pop skip the rows already popped.
     gaps: BTreeMap<Bytes, Bytes>,
-    /// Rank adjustments for each [row prefix](RowKey::kin), built on the first rank query.
+    /// The rows added and removed under each [row prefix](RowKey::kin), for correcting ranks. Built on the first rank query.
     moves: BTreeMap<Bytes, Moves>,
 }
 
 impl KeyChanges {
-    /// Updates the overlay from the draft's rows that are marked stale.
+    /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
     pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
-        // With many stale rows, rebuilding the rank adjustments is cheaper than updating them.
+        // If many rows have changed, rebuilding the rank adjustments is cheaper than updating them.
         if self.stale.len() > FEW + self.rows.len() / 8 {
             self.moves.clear();
         }
@@ -143,7 +143,7 @@ impl KeyChanges {
         self.moves.get_mut(RowKey::kin(row)?)
     }
 
-    /// Returns the draft's rank adjustments for the rows with the same key and tag as `row`.
+    /// Returns the draft's insertions and removals in the collection or index of `row`, for correcting ranks.
     pub(crate) fn moves(&mut self, row: &Bytes) -> &Moves {
         let (first, end) = RowKey::kin_of(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {

@@ -6,7 +6,7 @@ use super::*;
 
 /// The state of a draft that is not confined to one region.
 struct AnyRegion {
-    /// The context of each region from which a row was loaded.
+    /// The actor and dot counter of each region from which a row was loaded.
     contexts: BTreeMap<Region, DraftContext>,
     /// Databases below this number may be selected.
     databases: u16,
@@ -29,12 +29,12 @@ impl DraftScope {
         }
     }
 
-    /// Returns the context that the draft began with, in the selected database.
+    /// Returns the draft's initial region, time and actor, with the currently selected database.
     pub(super) fn context(&self) -> &DraftContext {
         &self.context
     }
 
-    /// Returns the context that issues the dots of a row.
+    /// Returns the actor and dot counter of the region that `row` belongs to.
     #[inline]
     pub(super) fn context_for(&mut self, row: &[u8]) -> &mut DraftContext {
         let partitions = self.context.partitions;
@@ -99,7 +99,7 @@ impl Draft<'_> {
         self
     }
 
-    /// Takes keys for those of `db` from now on, if it [reaches](DraftScope::reaches) that. Returns whether it does.
+    /// Switches to the database `db`, as `SELECT` does. Returns false if the draft may not access that database.
     pub fn select(&mut self, db: Db) -> bool {
         let reaches = self.scope.reaches(db);
         if reaches {
@@ -108,7 +108,7 @@ impl Draft<'_> {
         reaches
     }
 
-    /// Does some work in a database that it [reaches](DraftScope::reaches), and returns to its own whatever the work selects.
+    /// Runs `work` with `db` selected, then restores the previous database. The draft must be allowed to access `db`.
     pub(crate) fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
             self.scope.reaches(db),
@@ -120,7 +120,8 @@ impl Draft<'_> {
         done
     }
 
-    /// Like [`RowSource::keys_of`], plus the keys that the draft has accessed. The result may contain absent keys and duplicates.
+    /// Returns the stored keys of `db` and those that the draft has accessed, possibly including absent keys and duplicates. For
+    /// `most` and `None`, see [`RowSource::keys_of`].
     pub(crate) fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         let stored = self.row_source.keys_of(db, most)?;
         let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));
@@ -138,7 +139,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Like [`Draft::finish`], for a draft [in any region](Draft::in_any_region). Leaves out regions without a change.
+    /// Returns the changed rows and the last dot counter of each region that the draft has changed.
     pub(crate) fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
         for row in self.rows.into_rows() {

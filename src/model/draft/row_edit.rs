@@ -176,17 +176,17 @@ impl Edit<'_> {
         (visible.values().count() > 1).then_some(winner)
     }
 
-    /// Supersedes the versions that match `replaced`, which must include all values, counter shares and counter tombstones.
-    /// Returns the counter sums that the new version must record.
+    /// Supersedes the versions that match `replaced`, which must include all values, increments and counter tombstones. Returns
+    /// the per-actor counter sums that the new version cancels.
     fn replace(&mut self, replaced: impl Fn(&Version) -> bool) -> Seen {
         let seen = seen_by_replacing(self.row.cell.versions().iter());
         self.row.supersede(replaced);
         self.still_needed(seen)
     }
 
-    /// Drops the records of this actor's own superseded counter shares. No other actor extends them and the local clock has all
-    /// their dots, so merging removes any remaining copy. Keeps the records of other actors' shares and of shares from before a
-    /// data loss, which may have unseen increments.
+    /// Filters the cancelled counter sums in `seen` down to those that may still have unseen increments: other actors' sums, and
+    /// this actor's from before a data loss. This actor's other superseded sums need no record, because the local clock has all
+    /// their dots, so merging removes any remaining copy.
     pub(super) fn still_needed(&self, mut seen: Seen) -> Seen {
         let live = |share: Dot| {
             self.row
@@ -207,7 +207,7 @@ impl Edit<'_> {
         self.leave_counter_tombstone(seen);
     }
 
-    /// Writes a counter tombstone for the shares in `seen` that were incremented concurrently with their deletion.
+    /// Writes a counter tombstone that subtracts the deleted sums in `seen`, for actors that kept incrementing concurrently.
     pub(super) fn take_off(&mut self, seen: &Seen) {
         let versions = self.row.cell.versions();
         let mut torn = seen.clone();
@@ -229,8 +229,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Returns the state that a TTL-preserving write inherits: the deadline, the generation, and whether the row's expiry
-    /// versions are kept.
+    /// Returns what a `KEEPTTL` write inherits: the deadline, the dot of the write that last reset the TTL, and whether the row's
+    /// expiry versions are kept.
     fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
         let Some(visible) = self.visible() else {
             return (Deadline::Never, None, false);
@@ -265,7 +265,7 @@ impl Edit<'_> {
         );
     }
 
-    /// Supersedes this actor's live counter share, if any, and returns its id and sum for the next increment.
+    /// Supersedes this actor's running sum in the counter, if any, and returns its id and value for the next increment.
     pub(super) fn take_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
         let shares = self
@@ -275,7 +275,7 @@ impl Edit<'_> {
             .iter()
             .filter(|version| version.dot.actor == actor)
             .filter_map(share_of);
-        // Versions are sorted by dot, so the last share is the newest.
+        // Versions are sorted by dot, so this actor's last running sum is its newest.
         let own = shares
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
             .last();

@@ -24,7 +24,7 @@ pub(crate) struct WorkingSet {
     /// Whether the draft has undone the writes of an earlier attempt.
     withdrew: bool,
     saved: Option<Savepoint>,
-    /// How often it was saved.
+    /// The number of savepoints set so far.
     saves: u32,
 }
 
@@ -121,7 +121,7 @@ impl WorkingSet {
         !self.withdrew && self.collections_of(row).is_none()
     }
 
-    /// The up-to-date changes of the key of `row`.
+    /// Returns the draft's changes to the key that `row` belongs to, sorted for scanning.
     pub(super) fn changes_of(&mut self, row: &[u8]) -> &mut KeyChanges {
         let head = RowKey::head_of(row).unwrap_or_default();
         let is_new = !self.key_changes.contains_key(&head);
@@ -132,7 +132,7 @@ impl WorkingSet {
         changes
     }
 
-    /// Marks a new or changing row as stale in its key's overlay, if there is one.
+    /// Records that the row at index `at` is new or changing, so that the next scan of its key sees the change.
     #[inline]
     fn mark_stale(&mut self, at: usize) {
         let row = &self.rows[at].key;
@@ -160,7 +160,7 @@ impl WorkingSet {
         places.map(|(_, at)| *at).filter(is_meant).collect()
     }
 
-    /// Like [`WorkingSet::positions_of`], but may leave out empty rows.
+    /// Returns the indexes of a key's rows in the draft, except the head row. Empty rows may be omitted.
     fn live_positions_of(&mut self, head: &Bytes) -> Vec<usize> {
         if self.places.is_empty() {
             return self.positions_of(head);

@@ -26,14 +26,14 @@ pub(super) enum Frame {
         cluster: ClusterId,
         partitions: Partitions,
     },
-    /// All ACL users. This frame precedes the first region, and is absent in format 1.
+    /// All ACL users. This frame precedes the first region, and is absent in version 1 of the backup format.
     Users(Vec<UserRecord>),
     /// The header of a region.
     Region(Region, Snapshot),
     /// Rows of the current region.
     Rows(LeafRows),
-    /// A chunk of the large values of the next `Rows` frame, which holds placeholders for them in the same order. A part at the
-    /// end of the file is a copy of the manifest, stored this way so that version 0.2.0 skips it.
+    /// A chunk of the large values of the next `Rows` frame, which holds placeholders for them in the same order. At the end of
+    /// the file, this frame type holds a copy of the manifest instead, because version 0.2.0 ignores it there.
     Part(Bytes),
 }
 
@@ -89,7 +89,7 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
     })
 }
 
-/// The bytes of the `Part` frames since the last `Rows` frame.
+/// Buffers the chunks of large values read from a backup file until the frame with their rows is read.
 #[derive(Default)]
 pub(super) struct Gathered(Vec<u8>);
 

@@ -1,7 +1,7 @@
 //! Restores a backup with its causal history, preserving siblings, counters and deletions.
 //!
-//! A cluster with more partitions copies a region's clock into each of its parts. One with fewer is refused: dots count
-//! per region, so those of two regions would collide in one clock.
+//! If this cluster has more partitions than the backup, each region is split and every piece gets a copy of its clock. With fewer
+//! partitions the restore is refused: dots are numbered per region, so merging two regions would make their dots collide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl Backups {
                     open = Some(restored);
                 }
                 Frame::Users(records) => users.extend(records),
-                // The reader has already inserted these chunks into their rows.
+                // `Part` frames hold chunks of large values, which the reader inserts into the rows of the next frame.
                 Frame::Part(_) => {}
                 Frame::Rows(rows) => {
                     let restored = open.as_mut().ok_or(BackupError::NoRegion)?;
@@ -184,7 +184,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Waits while regions of other owners are leaving this node, so that it does not come to hold the whole cluster's data.
+    /// Waits while restored regions are being handed off to their owners, so that this node does not accumulate the whole backup.
     pub(super) async fn wait_for_handoff(&self) {
         let mut fewest = usize::MAX;
         let mut progressed = Instant::now();
@@ -232,10 +232,10 @@ impl Backups {
 /// The state of a backup region that is being restored.
 struct Restored {
     known: Snapshot,
-    /// The local target regions, each with its incarnation at the start of the restore.
+    /// The regions being restored into, each with its incarnation number, which reveals if the region is dropped meanwhile.
     regions: BTreeMap<Region, u64>,
     /// The row key up to which each target region has been restored.
     reached: BTreeMap<Region, Bytes>,
-    /// Keeps regions of other owners from being handed off and dropped half way.
+    /// Prevents regions that this node does not own from being handed off and dropped while they are partly restored.
     _pinned: Vec<Pinned>,
 }

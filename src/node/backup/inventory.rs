@@ -20,12 +20,12 @@ use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct BackupCoverage {
-    /// Whether fewer files are missing than a write quorum. `None` if that depends on unreachable nodes, or if files in
-    /// data directories have no manifest.
+    /// Whether the backup has every acknowledged write, that is, fewer than W of its files are missing. `None` if that is unknown
+    /// because nodes are unreachable, or files in their data directories have no manifest.
     pub(crate) complete: Option<bool>,
-    /// The nodes that have no file in it.
+    /// The nodes whose file is missing from the backup.
     pub(crate) missing: Vec<String>,
-    /// The nodes that may have their file in their data directory, and do not answer.
+    /// The unreachable nodes, whose data directories may hold their file of the backup.
     pub(crate) unreachable: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct BackupInventory {
     /// All files of the backup, and the latest manifest of each node.
     pub(crate) entry: CatalogEntry,
     pub(crate) coverage: BackupCoverage,
-    /// The files that each member can read, in the order of [`FetchRequest::Backup`].
+    /// The backup files that each member can read. [`FetchRequest::Backup`] identifies a file by its index in this list.
     pub(super) held: BTreeMap<NodeId, Vec<String>>,
     /// The members that were asked and did not answer.
     pub(super) away: Vec<NodeId>,
@@ -100,7 +100,7 @@ impl Backups {
             return coverage;
         };
         for owner in &newest.owners {
-            // In a data directory a file gets its name only once it is verified.
+            // A backup file in a data directory gets its final name only after verification, so checking the name suffices.
             let is_its_file = |file: &String| file.starts_with(&owner.to_string());
             let has_file = entry.has(*owner) || !shared && entry.files.iter().any(is_its_file);
             let was_absent = newest.absent.contains(owner);

@@ -1,4 +1,4 @@
-//! The list of backups. It is read in the background, because a command must not wait for a bucket.
+//! Lists the backups in the background, because a command must not block on S3.
 
 use std::sync::Arc;
 

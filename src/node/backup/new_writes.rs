@@ -40,10 +40,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Files {
     files: Vec<FileOf>,
     partitions: Option<Partitions>,
-    /// The region that all files are positioned in.
+    /// The region that is currently being read from the backup files.
     region: Option<Region>,
     hiding: Hiding,
-    /// The first row of the next key.
+    /// The first row of the next key, which was read ahead to find the end of the current key.
     ahead: Option<(Bytes, Cell)>,
 }
 
@@ -62,13 +62,13 @@ struct FileOf {
 
 /// Where the frames of a file come from.
 enum Source {
-    /// One of the files in a node's own directory, and where its next frame begins.
+    /// A backup file in a node's data directory: the file's index there, and the position of its next frame.
     Node {
         node: NodeId,
         number: u32,
         place: FramePosition,
     },
-    /// A file in the shared location.
+    /// A backup file in storage that all nodes share, such as an S3 bucket.
     Shared(Site, BackupReader),
     /// The file has been read to its end.
     Ended,
@@ -334,7 +334,7 @@ impl Backups {
 }
 
 impl Files {
-    /// Reads each file up to its first region, and returns the users of all; `None` if all are of format 1.
+    /// Reads the ACL users at the start of each backup file. Returns `None` if all files have the old format without users.
     async fn read_users(
         &mut self,
         backups: &Backups,
@@ -349,7 +349,7 @@ impl Files {
         Ok((!users.is_empty()).then(|| users.concat()))
     }
 
-    /// All rows of the next key; empty at the end.
+    /// Returns all rows of the next key in the backup, or no rows after the last key.
     async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, BackupError> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
         while let Some((row, cell)) = self.next(backups, name).await? {

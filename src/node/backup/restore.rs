@@ -1,4 +1,4 @@
-//! The course of a restore: which files are used, and what is checked before any data changes.
+//! Runs a restore: selects the backup files, and validates them before any data changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl Backups {
     /// or, when restoring keys as new writes, the directories of all nodes.
     ///
     /// # Errors
-    /// Peers and a shared location may be slow, so their errors come in [`Backups::backup_status`].
+    /// Errors from peers or from shared storage are not returned here, but reported later by [`Backups::backup_status`].
     pub(crate) fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
@@ -38,7 +38,7 @@ impl Backups {
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
-                // Mark the restore as ended before replying, so that the client can retry in another mode at once.
+                // Record the failure before replying, so that the client can start another restore at once.
                 self.note_begun(&name, BackupStage::Reading)?;
                 self.note_ended(Err(why(name.clone())));
                 return Err(why(name));
@@ -180,8 +180,8 @@ impl Backups {
         }
     }
 
-    /// Checks from the first frames of a file whether a restore with history would leave deleted keys deleted. If so, returns a
-    /// constructor for the error, which takes the backup name. Verification reports damage separately.
+    /// Checks whether this cluster would ignore the backup's keys as already deleted: the backup is its own, or most of the first
+    /// rows were deleted here. If so, returns a function that builds the error from the backup name. Read errors are ignored.
     fn would_stay_deleted(&self, mut reader: BackupReader) -> Option<fn(String) -> BackupError> {
         loop {
             match Frame::read(&mut reader).ok()?? {

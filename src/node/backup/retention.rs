@@ -5,8 +5,8 @@ use crate::config::BackupConfig;
 use crate::storage::backup::catalog;
 
 impl Backups {
-    /// How many backups to keep; 0 for all. A node without `backup-keep` keeps at least as many as the previous backup
-    /// did, or one start without the setting would remove backups of all nodes.
+    /// Returns how many scheduled backups to keep; 0 for all. If `backup-keep` is unset, this is at least the number recorded in
+    /// the previous backup, so that one node started without the setting does not delete the backups of all nodes.
     pub(super) async fn keep_in_force(
         &self,
         site: &Site,
@@ -16,7 +16,7 @@ impl Backups {
             return Ok(config.keep);
         }
         for name in self.scheduled(site).await? {
-            // Skip the backup in progress: so far only nodes without `backup-keep` may have written manifests.
+            // Skip the backup in progress: the nodes that set `backup-keep` may not have recorded their value in it yet.
             if name == site.name {
                 continue;
             }

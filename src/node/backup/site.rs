@@ -11,7 +11,7 @@ use crate::storage::backup::{
     BackupDirectory, BackupReader, Bucket, FileSummary, Location, damage,
 };
 
-/// One backup in its location.
+/// A backup's name and storage location.
 #[derive(Clone)]
 pub(super) struct Site {
     pub(super) location: Arc<dyn Location>,
@@ -21,7 +21,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Another backup in this location.
+    /// Returns the backup called `name` in the same storage location.
     pub(super) fn named(&self, name: &str) -> Site {
         Site {
             name: name.to_owned(),
@@ -59,7 +59,7 @@ impl Backups {
         })
     }
 
-    /// Runs blocking work on a backup's location and name.
+    /// Runs `work` on a blocking thread, passing it the backup's storage location and name.
     pub(super) async fn at<T: Send + 'static>(
         &self,
         site: &Site,
@@ -97,7 +97,7 @@ impl Backups {
             .await
     }
 
-    /// Reads a whole file, checks every checksum, decodes every row, and compares it with what was `written`.
+    /// Verifies every checksum and row of a backup file, and compares the file with the summary recorded when it was written.
     pub(super) async fn verify_file(
         &self,
         site: &Site,

@@ -36,7 +36,7 @@ impl Backups {
         {
             return Err(BackupError::NameTaken);
         }
-        // A bucket cannot rename, so there each attempt has its own name and the manifest picks one.
+        // S3 cannot rename files, so in shared storage each attempt uses a unique file name, which the manifest records.
         let file = if shared {
             format!("{me}-{began_ms}{DATA}")
         } else {
@@ -66,7 +66,7 @@ impl Backups {
         });
         manifest.summary = finish.await?;
         if let Err(error) = self.verify_file(site, &file, Some(manifest.summary)).await {
-            // If this fails too, the file has no manifest and is ignored.
+            // A failure to remove the bad backup file is harmless: a file without a manifest is ignored.
             let _ = self
                 .at(site, move |location, name| location.remove(name, &file))
                 .await;
@@ -164,8 +164,8 @@ impl Backups {
         BackupFormat::Plain
     }
 
-    /// Writes all regions to a backup file. Each fallible blocking task owns the writer, because dropping the writer blocks while
-    /// the upload is discarded.
+    /// Writes all regions to a backup file. The writer is moved into each blocking task, because dropping it after an error
+    /// blocks while the upload is aborted.
     async fn write_regions(&self, site: &Site, file: String) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
         let origin = Frame::Origin {

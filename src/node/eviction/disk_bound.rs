@@ -29,8 +29,8 @@ impl DiskFigures {
             .saturating_sub(self.reserve)
     }
 
-    /// Returns how many bytes clients may write before the next measurement. Each byte needs space in the log, in a table, and in
-    /// the reserve for both.
+    /// Returns how many bytes clients may write before the next disk measurement. Each byte counts four times: in the write-ahead
+    /// log, in a table, and in the free-space reserve for each.
     pub(super) fn capacity(&self) -> Option<u64> {
         (self.usable() > 0).then(|| self.spare().saturating_sub(self.usable() / 32) / 4)
     }
@@ -78,8 +78,8 @@ impl DiskBound {
                 return Some(bound);
             }
         }
-        // A busy store compacts once stale rows fill almost half of the free space. Leave enough space for that to happen before
-        // the reserve is reached.
+        // Target enough free space for compaction to start before writes are refused: a busy store compacts only once stale rows
+        // fill almost half of the free space.
         let free = disk
             .reserve
             .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
@@ -91,7 +91,7 @@ impl DiskBound {
         })
     }
 
-    /// Returns true once if eviction has freed no space and a flush is due: compaction cannot see deletions in the memtable.
+    /// Returns whether to flush the memtable, so that compaction can see the evictions. True at most once per lowered limit.
     pub(crate) fn take_flush(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)

@@ -56,7 +56,6 @@ impl Evictor {
         })
     }
 
-    /// Applies the settings.
     pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
         let mut state = self.state.lock();
         if std::mem::replace(&mut state.rules, rules) != rules {

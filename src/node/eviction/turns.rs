@@ -18,13 +18,13 @@ use crate::env::blocking;
 use crate::peer::{ClusterRequest, FillReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
 
-/// The pauses after an iteration that evicted nothing. The first always applies; waiting writers cut the second short.
+/// The two sleeps after an iteration that evicted nothing: a mandatory one, then one that blocked writers may interrupt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 /// Writes wait when the data exceeds its limit by 1/`SLACK`.
 const SLACK: u64 = 25;
 /// Eviction undershoots the limit by 1/`BATCH`, so that it works in batches.
 const BATCH: u64 = 100;
-/// A key that is rewritten after being chosen is not evicted, unless this many consecutive iterations have evicted nothing.
+/// After this many consecutive iterations without an eviction, chosen keys are evicted even if they were rewritten meanwhile.
 const SPARING_TURNS: u32 = 3;
 
 /// The state that the eviction loop keeps between iterations.
@@ -183,7 +183,7 @@ impl Turns {
             let mut regions = sizes.to_vec();
             regions.retain(|(region, _)| view.ring.owners_of(*region).contains(&node));
             let (others, mine) = (report.data.saturating_sub(report.yours), bytes_of(&regions));
-            // While two nodes disagree about the coordinator, the sum counts regions twice.
+            // Cap the size: while two nodes disagree about a region's coordinator, `others` and `mine` both count that region.
             report.data = others.saturating_add(mine).min(report.data.max(mine));
             report.yours = mine;
             NodeFill {
@@ -234,7 +234,7 @@ impl Turns {
 }
 
 impl NodeFill {
-    /// This node's share of the bytes to evict; `None` if the data is within its bound.
+    /// Returns how many bytes this coordinator should evict for the node; `None` if the node's data is within its limit.
     fn to_evict(&self) -> Option<u64> {
         let FillReport { data, yours, .. } = self.report;
         let bound = self.report.bound().filter(|bound| data > *bound)?;
@@ -249,8 +249,8 @@ impl NodeFill {
         Some((excess as f64 * yours as f64 / data as f64).ceil() as u64)
     }
 
-    /// Returns how many bytes may be written. While the data is far above a lowered limit, that is half of the bytes evicted
-    /// since `before`.
+    /// Returns how many more bytes clients may write to the node. If its data is far above the limit, this is half of the
+    /// decrease since the previous data size, `before`.
     fn capacity(&self, before: Option<u64>) -> Option<u64> {
         let data = self.report.data;
         let freed = before.unwrap_or(0).saturating_sub(data);

@@ -1,5 +1,5 @@
-//! Batches of a coordinator's [stream of changes](crate::replication::change_stream): applied region by region, committed together
-//! and acknowledged with one number.
+//! Receives batches of a coordinator's [stream of changes](crate::replication::change_stream). Each batch is applied region by
+//! region, committed together and acknowledged in one response.
 //!
 //! A change that has to wait continues in its own task, and the sender requests its result separately. It is not resent, because
 //! applying it twice would report a false conflict with later changes.
@@ -39,11 +39,11 @@ struct BatchOutcome {
     ticket: Ticket,
 }
 
-/// The responses to delayed changes, kept long enough for their senders to request them.
+/// The responses to batched changes that could not complete with their batch, kept until their senders can request them.
 #[derive(Default, Clone)]
 pub(in crate::node) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<PendingResponse>>>>);
 
-/// Handles [`DeltaRequest::Changes`].
+/// Applies a batch of deltas from a coordinator, and acknowledges it once it is stored.
 pub(super) fn receive_batch(
     node: &Arc<Node>,
     from: NodeId,
@@ -86,7 +86,7 @@ pub(super) fn receive_batch(
     stored.inspect(note).boxed()
 }
 
-/// Applies the changes of one region in order. A delayed change may also delay later changes.
+/// Applies a batch's changes to one region, in order. If one change must wait, the following ones may have to wait too.
 fn take_run(
     node: &Arc<Node>,
     from: NodeId,
@@ -161,7 +161,7 @@ fn delay(node: &Node, answer: PendingResponse) -> Exception {
     Exception::Delayed(number)
 }
 
-/// Handles [`DeltaRequest::Delayed`].
+/// Returns the result of a batched change that could not complete with its batch.
 pub(super) fn answer_delayed(node: &Node, number: u64) -> PendingResponse {
     match node.delayed.0.lock().get(&number) {
         Some(answer) => answer.clone().boxed(),

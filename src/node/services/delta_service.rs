@@ -119,7 +119,7 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
 fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {
-        // The coordinator has stored its term, and will send it again if storing fails here.
+        // A failure to store the term is harmless: the coordinator has stored it, and sends it again.
         let _ = node.replica().terms().adopt(partition, term);
     }
     (term < known).then_some(known)

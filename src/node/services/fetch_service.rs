@@ -1,4 +1,4 @@
-//! Handles [`FetchRequest`]: returns parts of long replies, loans, feeds and backups.
+//! Handles [`FetchRequest`]: returns chunks of long replies, loans, exports and backups.
 
 use std::io;
 use std::path::Path;

@@ -94,7 +94,7 @@ async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
     }
 }
 
-/// Applies an intent if it has `committed`, and removes it. Rows that it builds on are fetched from `source` if they are missing.
+/// Applies an intent if `committed`, then removes it. Missing rows that its deltas depend on are fetched from the peer `source`.
 async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committed: bool) {
     if !node.concluding.0.lock().insert(intent.id) {
         return;
@@ -131,7 +131,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     node.concluding.0.lock().remove(&intent.id);
 }
 
-/// Returns whether all deltas are applied.
+/// Applies the deltas of a committed intent, and returns whether all succeeded.
 async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas

@@ -73,7 +73,7 @@ impl RequestHandler for Node {
         if !concerns_no_rows(&request)
             && let Err(fault) = self.replica().intake().check_sound()
         {
-            // Memory may differ from the store, so the peer should ask other replicas.
+            // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
             return now(refused(fault));
         }
         if self
@@ -119,9 +119,8 @@ impl RequestHandler for Node {
     }
 }
 
-/// Answers a node that was removed and may not know it, whose view of owners and layouts no
-/// longer counts. Returns `None` for requests that it merely forwards, which this node handles
-/// by its own view.
+/// Responds to a node that was removed from the cluster, refusing most requests because its layout is stale. Returns `None` for
+/// requests made on behalf of its clients, which are handled normally.
 fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
     match request {
         Request::Cluster(ClusterRequest::Ping { .. }) => Some(cluster_service::pong(node, None)),

@@ -16,7 +16,7 @@ use crate::storage::Ticket;
 /// The maximum bytes of values in one response to a batch of row reads.
 const ANSWER_BYTES: usize = 64 << 10;
 
-/// Handles [`SyncRequest::Row`](crate::peer::SyncRequest::Row).
+/// Compares one row for a peer's quorum read, and responds with the differences.
 pub(super) fn answer_row(
     node: &Node,
     from: NodeId,
@@ -38,7 +38,7 @@ pub(super) fn answer_row(
     }
 }
 
-/// Handles [`SyncRequest::Rows`](crate::peer::SyncRequest::Rows).
+/// Compares a batch of rows for a peer's quorum reads, and responds with the differences.
 pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
     let (mut capacity, mut ticket) = (ANSWER_BYTES, Ticket::default());
     let answer = |question: &RowQuestion| {
@@ -58,7 +58,7 @@ pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResp
     stored(node, ticket, Response::Rows(answers))
 }
 
-/// Compares one row. Returns `None` if the read would have to wait or would be refused.
+/// Compares one row with the requester's versions. Returns `None` if the read would have to wait or would be refused.
 fn answer_at_once(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,

@@ -1,4 +1,4 @@
-//! Handles [`TermRequest`]: grants terms, and reports the writes of earlier ones.
+//! Handles [`TermRequest`]: grants terms, and reports the writes that were made under earlier terms.
 
 use std::sync::Arc;
 

@@ -13,10 +13,10 @@ use crate::peer::{Awaited, FailoverUpdate, IdempotencyId, StepOptions};
 messages! {
     #[derive(Debug, Clone)]
     pub enum CommandRequest: "request" {
-        /// Lists the visible keys of a region in token order.
+        /// Lists the visible keys of a region in hash ring order.
         11 => Scan {
             region: Region,
-            /// The token at which the scan starts.
+            /// The hash ring position at which the scan starts.
             from: u64,
             /// The approximate number of keys to return.
             count: u32,

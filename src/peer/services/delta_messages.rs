@@ -40,7 +40,7 @@ messages! {
             term: Option<Term>,
             /// Whether to report a conflict if a row has live versions that the writer did not see.
             conditional: bool,
-            /// Whether the delta counts as a strict-quorum write under `term`.
+            /// Whether this is a strict-quorum write. The receiver then records under which term it was made.
             exact: bool,
         },
     }

@@ -15,7 +15,7 @@ messages! {
         51 => Read(number: u64, range: Range<usize> as StartAndLength),
         /// Releases the long reply or loan with this id.
         37 => Enough(number: u64),
-        /// Runs one operation on the receiver's feed for an export.
+        /// Runs one operation of an export on the receiver, such as taking or reading the snapshot.
         49 => Feed {
             /// The id of the export.
             number: u64,

@@ -1,4 +1,4 @@
-//! Requests that announce [large work](crate::replication::large).
+//! Requests that announce [large messages](crate::replication::large), and report the progress of long operations.
 
 use crate::base::id::Region;
 use crate::causality::text::Loan;
@@ -16,7 +16,7 @@ messages! {
             /// The keys that the request's delta changes; `None` if the request is a command.
             keys: Option<KeySet>,
         },
-        /// Reports that large work in these regions is making progress, so that the receiver extends its timeouts.
+        /// Reports that large commands or transfers in these regions are progressing, so that the receiver extends its timeouts.
         52 => Progress(regions: Vec<Region>),
     }
 }

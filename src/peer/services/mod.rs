@@ -8,7 +8,7 @@
 //! All services share one range of message numbers, so no byte identifies the service. [`StepRequest`] and [`ServerRequest`] have
 //! one number each, followed by a byte for the variant.
 //!
-//! Request 9 and response 10, which compared whole leaves, are retired: their numbers are never reused.
+//! Request 9 and response 10, which compared whole Merkle tree leaves, are retired: their numbers are never reused.
 //!
 //! A node of version 0.2.0 that does not know its peer omits the fields that need a feature bit: `outlook` in a ping, and the
 //! last fields of a delta. The decoder accepts these shorter forms.
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn tally_response_round_trips_and_is_rejected_when_truncated() {
+    fn key_count_response_round_trips_and_is_rejected_when_truncated() {
         let tally = Tally {
             keys: 1,
             expiring: 2,

@@ -58,9 +58,9 @@ messages! {
 /// An incremental update of a node's subscriber counts.
 #[derive(Debug, Clone)]
 pub struct CountUpdate {
-    /// The random id of the series of updates.
+    /// A random id shared by consecutive updates; sequence numbers are relative to it.
     pub(crate) series: u64,
-    /// The sequence number in the series. Update 0 replaces all earlier counts.
+    /// The update's sequence number. Update 0 replaces all earlier subscriber counts of the sender.
     pub number: u64,
     /// The current subscriber count of each listed topic.
     pub counts: Vec<(Topic, usize)>,

@@ -47,7 +47,7 @@ messages! {
         4 => Fence { fences: Vec<(Region, Fence)>, intents: Vec<Intent> },
         /// To a coordinator: report whether consensus has chosen these parts of a step.
         5 => Judge { parts: Vec<Part> },
-        /// To a coordinator: fence a region with a later term than this one.
+        /// To a coordinator: obtain a term later than `term`, and resolve the region's unfinished writes.
         6 => Supersede { region: Region, term: Term },
         /// To an owner: return the steps that include this attempt of a forwarded command.
         7 => Recall { attempt: u64 },
@@ -59,7 +59,7 @@ messages! {
         11 => Deliver { intent: Intent, regions: Vec<Region>, quorum: Quorum },
         /// To a node that stores a sloppy-quorum intent: remove it, since its writes are delivered.
         12 => Delivered { id: Part },
-        /// To an owner: report whether it writes under this actor id and has lost none of those writes.
+        /// To an owner: report whether `actor` is its current actor id, and it still has every write made under that id.
         13 => IsActor { actor: ActorId },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
@@ -73,7 +73,7 @@ messages! {
         /// Join the step: lock the keys of these queries, and return their results. The locks are `shared` if the step cannot
         /// write.
         1 => Lock { waits: bool, shared: bool, quorum: Quorum, queries: Vec<Query> },
-        /// Join a step that clears these regions, and fence them.
+        /// Join a step that deletes all keys of these regions, after resolving their writes from earlier terms.
         8 => TakeOver { regions: Vec<Region> },
         /// Wait for a lock on all keys, and report which of these regions were ever written.
         9 => LockAll { regions: Vec<Region> },
@@ -84,8 +84,8 @@ messages! {
         3 => Reserve { counts: Vec<(Region, u64)>, grows: bool },
         /// Replicate these intents to the owners.
         4 => Prepare { intents: Vec<Intent> },
-        /// Apply the prepared intents, release the locks, wait for `quorum`, and serve the clients blocked on the keys in `fed`
-        /// (given as head rows). If the command is `blocking`, its own client may be among them.
+        /// Apply the prepared intents, release the locks, wait for `quorum`, and serve the clients blocked on the keys that
+        /// received data (`fed`, as head rows). `blocking` marks a blocking command, whose own client may be among them.
         5 => Commit { quorum: Quorum, fed: Vec<Bytes>, blocking: bool },
         /// Confirm the terms of the regions that were read, and release the locks.
         6 => Confirm,
@@ -104,7 +104,7 @@ messages! {
         2 => Range { row: Bytes, to: Bytes, descends: bool, limit: usize, bytes: usize },
         /// Reads the rank of a row in its collection.
         3 => Rank { row: Bytes },
-        /// Reads the row at `rank` among the rows with the same key and tag as `row`.
+        /// Reads the row at position `rank` in the collection or index that `row` belongs to.
         4 => AtRank { row: Bytes, rank: u64 },
         /// Reads a byte range of the large value `id` that belongs to `row`.
         5 => Pages { row: Bytes, id: u64, start: usize, end: usize },
@@ -117,21 +117,21 @@ messages! {
     pub enum Found: Wire {
         /// All rows of `[from, to)`.
         1 => Rows { from: Bytes, to: Bytes, rows: Vec<(Bytes, Arc<Cell>)> },
-        /// The correction to the `WATCH` fingerprint of a key.
+        /// An adjustment to the digest by which `WATCH` detects changes of the key whose head row is `head`.
         2 => DigestOffset { head: Bytes, offset: u128 },
         /// The step should delete the expired keys that it encounters in this region.
         6 => Reapable { region: Region },
-        /// Answers [`Query::Rank`].
+        /// The position of `row` in its collection.
         3 => Rank { row: Bytes, rank: u64 },
-        /// Answers [`Query::AtRank`].
+        /// The row `found` at position `rank` of a collection, if there is one.
         4 => AtRank { row: Bytes, rank: u64, found: Option<Bytes> },
-        /// Answers [`Query::Pages`].
+        /// The bytes of the large value `id`, from offset `start`.
         5 => Pages { id: u64, start: usize, bytes: Bytes },
     }
 }
 
 messages! {
-    /// The consensus state of some parts of a step. States combine by taking the maximum.
+    /// The consensus state of a set of a step's parts. When two sets are combined, the variant declared later wins.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum PartState: Wire {
         /// Consensus has chosen all the parts.
@@ -145,7 +145,7 @@ messages! {
     }
 }
 
-/// An owner's answer to [`StepRequest::Gather`].
+/// The fences and intents that an owner reports to a new coordinator, in response to [`StepRequest::Gather`].
 #[derive(Debug, Clone)]
 pub struct Gathered {
     /// Whether the owner counts in quorums.
@@ -167,18 +167,18 @@ messages! {
         2 => Declined,
         /// The responder knows these later terms.
         3 => Deposed { terms: Vec<(Partition, Term)> },
-        /// Answers [`StepRequest::Gather`].
+        /// The fences and intents that an owner reports to a new coordinator.
         4 => Gathered { gathered: Gathered },
-        /// Answers [`StepRequest::Judge`].
+        /// Whether consensus has chosen the requested parts of a step.
         5 => Judged { verdict: PartState },
-        /// The parts and encoded replies of the steps that include an attempt. The list is complete for the last `complete_ms`
-        /// milliseconds.
+        /// The committed and the undecided steps that contain a forwarded write, with their encoded replies. The responder's
+        /// records are complete for the last `complete_ms` milliseconds.
         6 => Recalled {
             committed: Option<(Part, Bytes)>,
             open: Vec<(Vec<Part>, Bytes)>,
             complete_ms: u64,
         },
-        /// Another step holds a key.
+        /// Another step holds the lock on a requested key.
         7 => Contended,
         /// The step waits in a lock queue that is making progress. It keeps its position if the request is repeated.
         11 => Queued,

@@ -59,7 +59,7 @@ messages! {
     }
 }
 
-/// Flags of [`SyncRequest::Compare`]. Version 0.2.0 reports in which key range its response ended only if `NAME_THE_END` is set.
+/// Flags of [`SyncRequest::Compare`]. `NAME_THE_END` makes a 0.2.0 peer report the key range in which a partial response stops.
 const CATCH_UP: u8 = 1;
 const NAME_THE_END: u8 = 2;
 

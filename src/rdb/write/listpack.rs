@@ -7,17 +7,16 @@ use super::RdbVersion;
 /// A listpack's overhead: total length, item count and terminator.
 const FRAME_BYTES: usize = 4 + 2 + 1;
 
-/// Item lengths that servers before Redis 8.8 and Valkey 9.1 write with a needless leading zero. Readers derive the width
-/// from the length, so no encoding suits both.
+/// Listpack item sizes whose trailing length field has an extra zero byte before Redis 8.8 and Valkey 9.1. Readers derive the
+/// field's width from the size, so no encoding suits both older and newer servers.
 const PADDED_LENGTHS: [usize; 3] = [(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1];
 
-/// A listpack being written.
 #[derive(Debug, Default)]
 pub(super) struct Listpack {
     items: Vec<u8>,
     count: usize,
     pads: bool,
-    /// Whether an item has one of the [`PADDED_LENGTHS`] in the older, padded encoding.
+    /// Whether an item's length field has the extra zero byte that only servers before Redis 8.8 and Valkey 9.1 expect.
     pub(crate) is_legacy: bool,
 }
 

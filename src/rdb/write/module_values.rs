@@ -56,7 +56,7 @@ impl Fields {
     }
 
     fn string(&mut self, value: &[u8]) {
-        // Reserve space for the following fields too, or they would double a large buffer.
+        // Reserve space for the following small fields too, so that appending them does not double a large buffer.
         self.0.reserve(value.len() + 64);
         self.0.push(STRING);
         put_string(&mut self.0, value);

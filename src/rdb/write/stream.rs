@@ -1,5 +1,5 @@
-//! Writing streams: entries in nodes, then counters and consumer groups. An id is one number, with the milliseconds in
-//! its upper half.
+//! Encodes a stream as RDB: entries in listpacks, then counters and consumer groups. An entry id is a `u128` with the
+//! milliseconds in its upper half.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,6 @@ pub struct StreamState {
     pub(crate) deleted: u128,
     /// How many entries were ever added.
     pub added: u64,
-    /// Consumer groups by name.
     pub(crate) groups: BTreeMap<Bytes, GroupState>,
     /// The retention limits for the messages of idempotent producers.
     pub(crate) window: IdempotencyWindow,
@@ -40,14 +39,12 @@ pub struct StreamState {
     pub(crate) message_totals: [u64; 2],
 }
 
-/// A consumer group.
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
     /// The last id that was delivered.
     pub(crate) last: u128,
     /// The number of entries that the group has read, if known.
     pub(crate) read: Option<u64>,
-    /// Consumers by name.
     pub(crate) consumers: BTreeMap<Bytes, ConsumerState>,
     /// The pending entries without a consumer, in the order of their release.
     pub(crate) released: Vec<Delivery>,
@@ -200,7 +197,7 @@ impl Node {
         for (own, first) in halves(id).into_iter().zip(halves(self.id)) {
             self.entries.integer(own.wrapping_sub(first).cast_signed());
         }
-        // An entry ends with the number of its items.
+        // Omit the field names if they equal the master entry's. Either form ends with the entry's listpack item count.
         if same {
             fields
                 .iter()

@@ -33,7 +33,7 @@ pub(super) fn check_updates(
                 gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
                 "version {dot} was added to a row of {region} but not to its clock"
             );
-            // See rule 2 (range tombstones).
+            // A flushed version must never reappear. See rule 2 (range tombstones).
             check!(
                 !state
                     .clear

@@ -91,8 +91,8 @@ impl Replica {
 }
 
 impl ApplyPath<'_> {
-    /// Returns the rows that save the hidden counter totals of the `touched` elements. `before` and `after` are the key's head
-    /// row.
+    /// Returns local rows that save the counter totals which a range tombstone deleted in the `touched` elements. `before` and
+    /// `after` are the key's head row.
     pub(in crate::replica) fn keep_seen(
         &self,
         state: &RegionState,

@@ -11,8 +11,8 @@ use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
 
-/// The row threshold for staging a batch grows with the number of locked regions, up to this factor. Staging keeps other writers
-/// from waiting, but costs two syncs and a flush, and fewer writers benefit when more regions are locked.
+/// Large batches are written separately ("staged") so that other writers need not wait, at the cost of two syncs and a flush.
+/// Fewer writers benefit when more regions are locked, so the row threshold grows with their number, up to this factor.
 const MOST_STAGING_FACTOR: usize = 16;
 
 /// A locked region and a draft's changes to it.
@@ -42,8 +42,8 @@ impl ApplyPath<'_> {
         let count = changes.len();
         let is_large = count >= STAGED.0 * regions.len().min(MOST_STAGING_FACTOR)
             || changes.iter().map(Change::weight).sum::<usize>() >= STAGED.1;
-        // Do not stage while a long command has reserved keys: it may also stage the region's clock, and each copy would lack the
-        // other's dots.
+        // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved keys:
+        // that command may store the clock too, and each copy would lack the other's dots.
         let ticket = if is_large && regions.iter().all(|(state, ..)| state.reserved().is_none()) {
             let records = regions.iter_mut();
             self.commit_large(

@@ -22,7 +22,7 @@ use crate::storage::{Change, Space, StoreError, Ticket};
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
 pub(super) const COMMITTED_ROWS: usize = 1 << 10;
-/// A change of at least this many (rows, bytes) is staged separately, because it would delay all other commits by milliseconds.
+/// A change of at least this many (rows, bytes) is written separately, because it would delay other commits by milliseconds.
 pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
 impl ApplyPath<'_> {
@@ -57,7 +57,8 @@ impl ApplyPath<'_> {
         RowKey::token_of(row).map_or(Ok(()), |token| self.note_pages(state, row, token, cell))
     }
 
-    /// Records a region's first paged value and a leaf's first blob. The note precedes the row, and is harmless without it.
+    /// Logs that a region has paged values, or that a Merkle leaf has blobs, so that startup need not scan for them. The record
+    /// precedes the row, and is harmless if the row is lost.
     fn note_pages(
         &self,
         state: &mut RegionState,
@@ -195,8 +196,8 @@ impl ApplyPath<'_> {
         } else {
             let changes: Vec<Change> = changes.collect();
             let bytes: usize = changes.iter().map(Change::weight).sum();
-            // Do not stage while a long command has reserved keys: it may also stage the region's clock, and each copy would lack
-            // the other's dots.
+            // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved
+            // keys: that command may store the clock too, and each copy would lack the other's dots.
             let may_stage = hint.is_none() && state.reserved().is_none();
             if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
                 state.effort.spend(usize::MAX, self.long_work)?;
@@ -212,8 +213,8 @@ impl ApplyPath<'_> {
         Ok(ticket)
     }
 
-    /// Commits a large change as a staged batch. The batch contains each region's full clock, because an incremental clock note
-    /// would list every dot and cannot be staged.
+    /// Commits a large change as a staged (separately written) batch. The batch contains each region's full clock, because an
+    /// incremental clock record would list every dot and cannot be staged.
     pub(super) fn commit_large<'s>(
         &self,
         regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained, &'s [u8])>,
@@ -231,8 +232,8 @@ impl ApplyPath<'_> {
             let record = state.record();
             (state.clock, state.counter) = (clock, counter);
             changes.push(Change::put(Space::Clocks, record_key(region), record));
-            // Log one dot anyway: a batch without a clock note is not counted, and a reopened store uses that count to detect
-            // lost writes.
+            // Log one dot although the whole clock is stored: a reopened store detects lost writes by counting batches, and
+            // counts only those that log a clock change.
             note_dots(region, gained.get(..1).unwrap_or_default(), &mut notes);
             notes.extend_from_slice(derived);
         }

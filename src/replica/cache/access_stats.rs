@@ -25,7 +25,7 @@ const BACKDATED: u64 = 1 << 32;
 pub(crate) struct AccessStats {
     recent: Box<[AtomicU64]>,
     all: ArcSwapOption<UsageTable>,
-    /// Mirrors whether `all` is set. Every command checks this, and a flag is cheaper to read.
+    /// Whether LRU or LFU statistics are kept for all keys. Every command checks this, and a flag is cheaper to read than `all`.
     covers_all: AtomicBool,
     log_factor: AtomicU64,
 }
@@ -68,7 +68,7 @@ impl AccessStats {
         }
     }
 
-    /// Prefetches the entry of a key.
+    /// Prefetches a key's last access time into the CPU cache.
     pub(crate) fn touch(&self, db: Db, key: &[u8]) -> u64 {
         self.recent(hash(db, key)).load(Relaxed)
     }
@@ -134,7 +134,7 @@ impl AccessStats {
                 usage.frequency = Some(all.state(hash).or(usage.last_ms.map(once)).unwrap_or(0));
             }
             Some(all) if !usage.backdated => {
-                // A period later than the key's known access time comes from a hash collision with another key.
+                // Cap the LRU table's estimate at the known access time: a later estimate comes from a hash collision.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
                     .state(hash)

@@ -55,7 +55,7 @@ impl PendingRows {
         }
     }
 
-    /// Merges back the rows that [`PendingRows::split_off`] removed.
+    /// Merges back the uncommitted rows of reserved keys when their reservation ends.
     pub(crate) fn rejoin(&mut self, part: &mut PendingRows) {
         self.submitted = std::mem::take(self).submitted;
         self.submitted.append(&mut part.submitted);

@@ -53,7 +53,7 @@ impl Ranks {
         std::mem::take(&mut self.stopped)
     }
 
-    /// Returns the rank of `row` among the rows with the same key and tag.
+    /// Returns the rank of `row` in its collection or index.
     pub(crate) fn rank(
         &mut self,
         row_source: &mut impl RowSource,
@@ -70,7 +70,7 @@ impl Ranks {
         Ok(rank)
     }
 
-    /// Returns the row at `rank` among the rows with the same key and tag as `kin`.
+    /// Returns the row at `rank` in the collection or index whose rows have the prefix `kin`.
     pub(crate) fn at_rank(
         &mut self,
         row_source: &mut impl RowSource,
@@ -125,7 +125,7 @@ impl Ranks {
         Ranks { known, ..*self }
     }
 
-    /// Merges back the counts that [`Ranks::split_off`] removed.
+    /// Merges back the rank counts of reserved keys when their reservation ends.
     pub(crate) fn rejoin(&mut self, part: &mut Ranks) {
         self.known.append(&mut part.known);
         self.asked = self.asked.max(part.asked);
@@ -185,7 +185,7 @@ impl Ranks {
 /// Rows that were added (true) or removed (false).
 pub(crate) type Moved = Vec<(Bytes, bool)>;
 
-/// Returns the removal and addition that result when a row key changes from `before` to `after`.
+/// Returns the rank count updates for a changed row key: the removal of `before` and the addition of `after`.
 pub(crate) fn moved_between(
     before: Option<Bytes>,
     after: Option<Bytes>,
@@ -207,10 +207,9 @@ struct Chunks {
     asked: u64,
 }
 
-/// Consecutive chunks.
+/// Consecutive chunks of rows, with a total count that lets a rank lookup skip them together.
 #[derive(Debug, Default)]
 struct Group {
-    /// The total number of rows in the group.
     rows: u64,
     chunks: Vec<Chunk>,
 }

@@ -85,12 +85,12 @@ struct Hand {
 
 /// A head row to insert into the cache.
 pub(crate) struct NewHead<'a> {
-    /// See [`RowCache::hash`].
+    /// The hash that identifies the key in the cache.
     pub(crate) hash: u128,
     pub(crate) cell: Arc<Cell>,
     /// The encoded cell; empty if the row is absent.
     pub(crate) stored: &'a [u8],
-    /// Whether the key has no visible elements other than those cached after this head row.
+    /// Whether the key has no visible elements yet, so that the cache will hold all of them without reading the store.
     pub(crate) starts_empty: bool,
 }
 
@@ -154,7 +154,7 @@ impl RowCache {
         *self.stream_settings.read()
     }
 
-    /// Sets whether all members can store JSON documents and Bloom filters.
+    /// Sets whether all cluster members can store JSON documents and Bloom filters.
     pub(crate) fn allow_module_types(&self, allowed: bool) {
         self.allows_module_types.store(allowed, Ordering::Relaxed);
     }
@@ -434,8 +434,8 @@ impl RowCache {
         }
     }
 
-    /// Returns a key's latest submitted head row, including versions that range tombstones hide. For `kin` see
-    /// [`RowCache::hash`].
+    /// Returns a key's latest submitted head row, including versions that range tombstones hide. `kin` is the prefix (key and row
+    /// type) of any of the key's rows.
     #[inline]
     pub(super) fn head(&self, store: &dyn Store, kin: &[u8]) -> Result<Arc<Cell>, Fault> {
         let hash = self.hash(kin);
@@ -489,7 +489,7 @@ pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault>
     Ok(stored?.unwrap_or_default())
 }
 
-/// Like [`decode_shared`], for a cell that does not outlive its command.
+/// Decodes a cached cell for use within one command. Empty input yields a blank cell.
 #[inline]
 pub(super) fn unpack(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
     match Cell::read_plain(stored, scratch::copy) {

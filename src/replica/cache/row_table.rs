@@ -10,7 +10,6 @@ use super::elements::CachedRows;
 use crate::causality::{Cell, KeySummary, Version};
 use crate::storage::Ticket;
 
-/// The minimum number of slots.
 const LEAST_PLACES: usize = 16;
 /// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
 /// the rest.
@@ -203,8 +202,8 @@ impl RowTable {
         }
     }
 
-    /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced;
-    /// it stays on a large collection for one call per piece.
+    /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced; a
+    /// large collection takes one call per block of rows.
     pub(crate) fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
         let at = self.hand & (self.places.len() - 1);
         let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());

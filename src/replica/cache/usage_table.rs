@@ -20,7 +20,7 @@ const LEAST_BUCKETS: usize = 1 << 13;
 /// The LFU counter of a new key.
 pub(crate) const INITIAL_COUNT: u8 = 5;
 const PERIODS: usize = 256;
-/// The number of LRU time periods that remain after merging.
+/// LRU access times are rounded to numbered periods. When the numbers run out, periods are merged until this many remain.
 const KEPT_PERIODS: usize = 160;
 const MINUTE_MS: u64 = 60_000;
 
@@ -30,12 +30,12 @@ pub(crate) struct UsageTable {
     buckets: Box<[Bucket]>,
     /// Whether entries hold LFU counters instead of LRU period numbers.
     pub(crate) counts: bool,
-    /// When each period began, in milliseconds since the epoch.
+    /// The start of each period to which LRU access times are rounded, in milliseconds since the epoch.
     starts: [AtomicU64; PERIODS],
     current: AtomicU8,
-    /// Whether any entry refers to the current time period.
+    /// Whether any key was accessed during the current LRU time period.
     is_current_used: AtomicBool,
-    /// The periods in use, oldest first.
+    /// The numbers of the LRU time periods in use, oldest first.
     periods: Mutex<Vec<u8>>,
     draws: Lanes<AtomicU64>,
 }
@@ -81,8 +81,8 @@ impl UsageTable {
     /// Records a use of the key with this hash.
     pub(crate) fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
-            // A first read may be a miss, so it starts one lower. The following write then yields the initial count, below that
-            // of a key with a hit.
+            // A first read may be a miss, so it starts the LFU counter one below the initial count. A key that is written after a
+            // miss then ranks as new, below a key that had a hit.
             let first = INITIAL_COUNT - u8::from(!writes);
             self.state(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
@@ -126,7 +126,7 @@ impl UsageTable {
         self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
     }
 
-    /// Returns a period's start time in milliseconds since the epoch.
+    /// Returns the start of an LRU time period, in milliseconds since the epoch.
     pub(crate) fn start_of(&self, period: u8) -> u64 {
         self.starts[usize::from(period)].load(Relaxed)
     }
@@ -146,7 +146,7 @@ impl UsageTable {
         } else if !self.is_current_used.load(Relaxed) {
             start.store(now_ms, Relaxed);
         } else if elapsed >= 10 + (self.buckets.len() / LEAST_BUCKETS) as u64 {
-            // A larger table has longer periods, so that merges take a constant share of the time.
+            // Merging old LRU time periods scans the table, so a larger table starts new periods less often.
             self.begin_period(now_ms);
         }
     }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn lru_ages_stay_within_20_percent_after_period_merges_and_table_growth() {
+    fn lru_idle_times_stay_within_20_percent_as_the_table_ages_and_grows() {
         let table = UsageTable::new(false, 0);
         for second in 0..3_000 {
             table.advance(second * 1000, 1);

@@ -1,7 +1,7 @@
 //! The stored form of a region's derived state: Merkle tree, counts, size and deadlines.
 //!
-//! A checkpoint and a note use the same encoding: a list of entries that are added to the state. Entries commute, so the notes
-//! of a reservation may interleave with those of other keys.
+//! A checkpoint and the incremental records after it ("notes") use the same encoding: a list of entries that are added to the
+//! state. Entries commute, so the notes of a reservation may interleave with those of other keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::replica::region::{RegionState, count_changes, leaf_of};
 use crate::ring::partition::Partitions;
 use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
 
-/// Ends the list. Followed by the replica's latest stamp.
+/// The tag that ends a list of checkpoint entries. The replica's latest stamp follows it.
 const END: u8 = 0;
 const LEAF_HASH: u8 = 1;
 const COUNTS: u8 = 2;
@@ -26,11 +26,11 @@ const LEAF_DEADLINE: u8 = 5;
 const PAGES: u8 = 6;
 const BLOB_LEAF: u8 = 7;
 
-/// Appends entries to a buffer.
+/// Encodes a region's Merkle hashes, counts and deadlines, or changes to them, into a buffer.
 pub(crate) struct EntryWriter<'a>(pub(crate) &'a mut Vec<u8>);
 
 impl EntryWriter<'_> {
-    /// Writes the whole derived state of a region.
+    /// Encodes a region's whole Merkle tree, counts, size and deadlines.
     pub(crate) fn region(&mut self, state: &RegionState, partitions: Partitions) {
         let hashes = (0..BRANCHES).flat_map(|branch| state.tree.leaves(branch));
         hashes
@@ -55,7 +55,7 @@ impl EntryWriter<'_> {
         }
     }
 
-    /// Writes the change of one head row. `hash` is the change of its Merkle leaf.
+    /// Encodes how a changed head row affects the counts and deadlines. `hash` is the value to XOR into its Merkle leaf.
     #[inline]
     pub(crate) fn head(&mut self, leaf: usize, hash: u128, before: &Cell, after: &Cell) {
         self.hash(leaf, hash);
@@ -76,7 +76,7 @@ impl EntryWriter<'_> {
         self.numbers(SIZE, change.sums());
     }
 
-    /// Writes that the region has paged values, and that these leaves refer to blobs.
+    /// Records that the region has paged values, and that rows in these Merkle leaves refer to blobs.
     pub(crate) fn pages(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
         self.0.put_u8(PAGES);
         blob_leaves
@@ -124,7 +124,7 @@ impl EntryWriter<'_> {
     }
 }
 
-/// The sum of the entries that were read for one region.
+/// A region's Merkle tree, counts and deadlines, accumulated from its checkpoint and the changes logged since.
 #[derive(Default)]
 pub(crate) struct DerivedState {
     tree: HashTree,
@@ -138,7 +138,7 @@ pub(crate) struct DerivedState {
 }
 
 impl DerivedState {
-    /// Adds one list of entries. Sums wrap, because notes are read before their checkpoint.
+    /// Decodes and adds a checkpoint or a logged change. Sums wrap, because the changes are read before their checkpoint.
     pub(crate) fn add(&mut self, reader: &mut Reader) -> Decoded<()> {
         loop {
             match reader.u8()? {
@@ -165,7 +165,7 @@ impl DerivedState {
         }
     }
 
-    /// Moves the result into a newly opened region, and returns the latest stamp.
+    /// Moves the recovered Merkle tree, counts and deadlines into a newly opened region. Returns the latest stamp.
     pub(crate) fn restore(self, state: &mut RegionState, checkpoint: CheckpointState) -> Stamp {
         state.tree = self.tree;
         state.add_counts(self.counts);

@@ -38,16 +38,16 @@ use crate::storage::{Change, Scroll, Space, Ticket};
 
 /// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
 const REGIONS_PER_COMMIT: usize = 16;
-/// Rows that the warm-up reads each time it locks a region.
+/// The number of rows that the cache warm-up reads each time it locks a region.
 const WARMED_AT_ONCE: usize = if cfg!(test) { 3 } else { 256 };
 
-/// How a region's stored checkpoint relates to its derived state.
+/// Whether a region has a stored checkpoint, and whether that checkpoint is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum CheckpointState {
     #[default]
     Absent,
     Current,
-    /// Notes hold later changes.
+    /// The region has changed since its checkpoint, so startup must replay the logged changes.
     Behind,
 }
 
@@ -71,19 +71,19 @@ impl Replica {
 }
 
 impl Checkpoints<'_> {
-    /// The size of a region at which a scan takes longer than reading a checkpoint.
+    /// Returns the number of rows from which scanning a region takes longer than reading a checkpoint.
     fn least_rows(&self) -> u64 {
         self.replica.pages.sizes().long_rows as u64
     }
 
-    /// Returns whether the notes have grown enough to slow a start: by default, after about a million writes.
+    /// Returns whether replaying the changes since the last checkpoint would slow startup: by default, after a million writes.
     pub(crate) fn is_due(&self) -> bool {
         let written_at = self.replica.checkpoint_progress.written_at.load(Relaxed);
         self.replica.committer.last().0.saturating_sub(written_at)
             > self.least_rows().saturating_pow(2)
     }
 
-    /// Stores the state of each changed region and deletes the notes that this replaces. Blocks.
+    /// Checkpoints each changed region, and deletes the incremental records that the checkpoints cover. Blocks.
     pub fn write(&self) -> Result<Ticket, Fault> {
         let Replica {
             intake,
@@ -113,11 +113,11 @@ impl Checkpoints<'_> {
         }
     }
 
-    /// Returns whether the region had anything to store.
+    /// Stores a region's checkpoint and clock where necessary. Returns whether anything was written.
     fn write_region(&self, state: &mut RegionState, region: Region) -> Result<bool, Fault> {
         let replica = self.replica;
         let needs_checkpoint = match state.checkpoint {
-            // Only a scan finds the oversized rows of format 2, so their migration must finish first.
+            // A checkpoint skips the startup scan, which finds the oversized rows of storage format 2, so migrate those first.
             CheckpointState::Absent => {
                 state.clear.is_none()
                     && !state.is_miscounted
@@ -198,7 +198,7 @@ impl Checkpoints<'_> {
         Ok(restored)
     }
 
-    /// Reads the leaves that refer to blobs. Startup deletes every blob that is not counted here or by the scan.
+    /// Counts the blob references of a region restored from a checkpoint, because startup deletes unreferenced blobs.
     fn count_blobs(&self, state: &mut RegionState, region: Region) -> Result<(), ReplicaOpenError> {
         for leaf in std::mem::take(&mut state.blob_leaves) {
             let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
@@ -233,7 +233,8 @@ impl Checkpoints<'_> {
         Ok(true)
     }
 
-    /// Returns the row to continue at. Keys that share a token are read together, since they may share an expiry entry.
+    /// Warms the cache with one batch of rows, and returns the row at which to resume. Keys with equal hashes stay in one batch,
+    /// because they may share an expiry index entry.
     fn warm_rows(&self, region: Region, from: &Bytes) -> Result<Option<Bytes>, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let Some(mut state) = reader.lock_stored(region)? else {
@@ -274,7 +275,7 @@ impl Checkpoints<'_> {
         Ok(next)
     }
 
-    /// Compares a region's derived state with its rows, and rebuilds it if they differ. Returns the bytes read. Blocks.
+    /// Checks a region's Merkle tree and counts against its rows, and rebuilds them if wrong. Returns the bytes read. Blocks.
     pub fn verify(&self, region: Region) -> Result<usize, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let lock = || {

@@ -20,7 +20,7 @@ use crate::causality::{Clock, Dot};
 use crate::model::delta::{put_region, read_region};
 use crate::replica::region::RegionState;
 
-/// Flags in the partition number, which needs only 14 bits.
+/// Record type flags, stored in the two unused high bits of the partition number.
 const DERIVED: u16 = 1 << 15;
 const COVERED: u16 = 1 << 14;
 
@@ -33,7 +33,7 @@ pub(crate) fn note_dots(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the note that cancels a region's earlier dots.
+/// Returns a log record that makes replay discard the dots logged earlier for a region.
 pub(crate) fn cancel_notes(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
@@ -41,7 +41,7 @@ pub(crate) fn cancel_notes(region: Region) -> Vec<u8> {
     out
 }
 
-/// Begins a note of changes to the derived state, if the region has a checkpoint to add them to.
+/// Starts a log record of changes to a region's Merkle tree and counts. Returns `None` if the region has no checkpoint.
 #[inline]
 pub(crate) fn note_derived<'a>(
     state: &mut RegionState,
@@ -57,7 +57,7 @@ pub(crate) fn note_derived<'a>(
     Some(EntryWriter(out))
 }
 
-/// Returns the note that accompanies a region's checkpoint.
+/// Returns a log record that marks a region's earlier changes as included in its checkpoint.
 pub(super) fn covered_note(mut region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     region.partition.0 |= COVERED;
@@ -65,7 +65,7 @@ pub(super) fn covered_note(mut region: Region) -> Vec<u8> {
     out
 }
 
-/// The changes that the stored notes add to each region's record and checkpoint.
+/// Each region's changes since its last checkpoint, replayed at startup.
 #[derive(Default)]
 pub(crate) struct ReplayedNotes {
     pub(crate) clocks: BTreeMap<Region, Clock>,
@@ -73,7 +73,7 @@ pub(crate) struct ReplayedNotes {
 }
 
 impl ReplayedNotes {
-    /// Adds the notes of the next batch.
+    /// Replays the region changes that one stored batch has logged.
     pub(crate) fn add(&mut self, raw: Bytes) -> Decoded<()> {
         let mut reader = Reader::new(raw);
         while reader.remaining() > 0 {

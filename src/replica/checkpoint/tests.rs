@@ -67,7 +67,7 @@ fn totals(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     )
 }
 
-/// Returns a store with ten keys that expire at 100 to 109, of which the last five follow the checkpoint.
+/// Returns a store with ten keys that expire at 100 to 109 ms. The last five were written after the checkpoint.
 fn ten_keys() -> Arc<MemoryStore> {
     let store = Arc::new(MemoryStore::new());
     let replica = open(&store, 1);
@@ -125,7 +125,7 @@ fn random_writes_survive_kills_between_checkpoints() {
 }
 
 #[test]
-fn a_start_reads_no_rows_and_the_scrub_corrects_a_wrong_checkpoint() {
+fn startup_trusts_the_checkpoint_and_the_scrub_corrects_a_wrong_key_count() {
     let store = ten_keys();
     let row = RowKey::head(REGION.db, &7u64.to_be_bytes());
     store
@@ -140,7 +140,7 @@ fn a_start_reads_no_rows_and_the_scrub_corrects_a_wrong_checkpoint() {
 }
 
 #[test]
-fn keys_expire_before_the_warm_up() {
+fn keys_restored_from_a_checkpoint_expire_before_the_cache_is_warmed() {
     let replica = open(&ten_keys(), 2);
     assert_eq!(
         replica
@@ -161,7 +161,7 @@ fn keys_expire_before_the_warm_up() {
 }
 
 #[test]
-fn the_warm_up_restores_the_row_cache_and_exact_deadlines() {
+fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
     let replica = open(&ten_keys(), 2);
     while replica.checkpoints().warm_up().unwrap() {}
     assert_eq!(

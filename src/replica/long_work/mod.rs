@@ -9,10 +9,10 @@
 //!           wake the waiters ◀─ commit (staged, if large) ◀─ evaluate ◀─ list the held keys (LongWork)
 //! ```
 //!
-//! Nobody has to know beforehand that work will be long. Whatever holds a region's lock counts the rows that it touches.
-//! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](crate::replica::long_work)
-//! of its keys. Other work keeps the lock, and so holds all keys of the region. Either is noted here. Its thread then hands
-//! its other tasks to the runtime, and requests for these keys wait without a thread.
+//! An operation need not know its length in advance: the holder of a region's lock counts the rows that it accesses. After a few
+//! milliseconds of work, a restartable operation restarts with a [reservation](crate::replica::long_work) of its keys. Any other
+//! keeps the lock, and so holds all keys of the region. In both cases the keys are registered here, the thread hands its other
+//! tasks to the runtime, and requests for those keys wait asynchronously.
 //!
 //! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::memory).
 
@@ -257,7 +257,7 @@ impl Effort {
         Ok(())
     }
 
-    /// Notes all keys of the locked region as held. Work in several regions [announces](Held::announce) itself in one of them.
+    /// Registers all keys of the locked region as held. `announces` also runs the [`OnLongWork`] callback, once per operation.
     pub(crate) fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {

@@ -11,8 +11,8 @@
 //! keys may run. Operations on the whole region (a sync, a purge, a flush, a checkpoint, another reservation) wait, so they never
 //! see a partial change.
 //!
-//! The dots of one command are consecutive, and some are part of row keys. If another command has used those dots meanwhile, the
-//! same number of dots is reserved and the command is evaluated again. Reserved dots that stay unused are never issued.
+//! A command's dots must be consecutive, and cannot be renumbered because some appear in row keys. If another command has used
+//! them meanwhile, a new range is reserved and the command is evaluated again. Unused reserved dots are never issued.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -97,8 +97,8 @@ impl Access<'_> {
         })))
     }
 
-    /// Claims the dots up to `last` for a draft. If this returns false, the draft must be evaluated again from the state's new
-    /// counter.
+    /// Claims the dots up to `last` for a draft. Returns false if they are unavailable; the draft must then be evaluated again
+    /// with newly reserved dots.
     #[inline]
     pub(crate) fn take_dots(&mut self, last: u64) -> bool {
         match self {

@@ -16,7 +16,7 @@ use crate::storage::{Damage, Frozen};
 
 /// A snapshot of a region's paged values, taken under its lock.
 pub(in crate::replica) struct FrozenPages {
-    /// `None` if only blobs will be read.
+    /// A snapshot of the store's pages; `None` if only blobs will be read.
     pub(super) stored: Option<Arc<dyn Frozen>>,
     pub(super) pending: PageRows,
     pub(super) blobs: BlobTable,

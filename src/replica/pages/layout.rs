@@ -128,7 +128,7 @@ pub(super) fn read(
     Ok(out.into())
 }
 
-/// Returns the first offset from `start` on that none of the layers covers.
+/// Returns the first offset from `start` on that none of the `(offset, bytes)` ranges in `layers` covers.
 fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
     let mut spans: Vec<_> = layers
         .iter()

@@ -73,7 +73,7 @@ pub(crate) struct Prepared {
 }
 
 impl Pages {
-    /// Value ids count up from `first_id`, which must be random so that no two runs use the same ids.
+    /// Creates the storage for large values. Their ids count up from `first_id`, which must be random to differ between runs.
     pub(super) fn new(
         store: Arc<dyn Store>,
         committer: Committer,

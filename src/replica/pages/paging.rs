@@ -95,7 +95,7 @@ impl Pages {
                     *text = kept.clone();
                     continue;
                 }
-                // These bytes replace a damaged copy.
+                // The new bytes repair a damaged copy of this version, so free the old pages.
                 going.push(dot);
             }
             let mut paged = Paged::new(self.new_id());

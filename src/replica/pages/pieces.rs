@@ -12,8 +12,7 @@ use crate::model::{Delta, Fault};
 use crate::storage::Ticket;
 
 impl Pages {
-    /// Converts the deltas' large values for sending, and returns the encoded pieces of their intent. Blocks if a piece needs a
-    /// blob.
+    /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
     pub(crate) fn pieces_of(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
         for delta in &mut *deltas {
             replace_pieces(delta, |row, piece| {
@@ -35,7 +34,7 @@ impl Pages {
         Ok(pieces)
     }
 
-    /// Takes a reference to each piece's blob, and returns the pieces with blobs replaced by their ids, for storing.
+    /// Takes a reference to each blob in an intent's payload, and returns the payload with blobs replaced by ids, for storing.
     pub(in crate::replica) fn keep_pieces(&self, pieces: &[Text]) -> Result<Vec<Text>, Fault> {
         let keep = |piece: &Text| match Blob::of(piece, &self.blob_store) {
             Some(blob) => {

@@ -1,8 +1,8 @@
 //! Point-in-time copies of regions, for backups.
 //!
-//! A copy is all that a sync could bring over: clock, clear, and every row that others may see. So taking one in is a
-//! sync whose other side is a file ([`AntiEntropy::restore_rows`](crate::replica::AntiEntropy::restore_rows), then [`AntiEntropy::join_copy`](crate::replica::AntiEntropy::join_copy)), and siblings, counters and whatever
-//! else concurrent changes left come back as they were.
+//! A copy holds the region's clock, range tombstone and replicated rows. Restoring it works like anti-entropy with a file as the
+//! peer ([`AntiEntropy::restore_rows`](crate::replica::AntiEntropy::restore_rows), then
+//! [`AntiEntropy::join_copy`](crate::replica::AntiEntropy::join_copy)), so siblings and counters are restored exactly.
 
 use bytes::Bytes;
 
@@ -28,7 +28,7 @@ pub struct Copied {
 pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
 impl RowReader<'_> {
-    /// Returns whether a row was deleted here: this replica has seen all versions in `said`, and the row is empty.
+    /// Returns whether a row was deleted here: it is empty, although this replica has seen all versions of the given cell.
     pub(crate) fn has_removed(
         &self,
         region: Region,
@@ -72,7 +72,7 @@ impl RowReader<'_> {
             return Ok(None);
         };
         if let Some(tap) = tap {
-            // Ignore the error: a failed tap reports it again on the next read.
+            // Discard the changes recorded before the snapshot. An error can be ignored, because the next read repeats it.
             let _ = tap.take(region);
         }
         Ok(Some([

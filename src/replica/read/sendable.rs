@@ -22,8 +22,8 @@ impl RowReader<'_> {
         texts.try_for_each(|text| self.make_text_sendable(state, text))
     }
 
-    /// Like [`RowReader::make_sendable`], for rows that were read without the lock. A row with pages is read again, because they
-    /// may have changed; a sync may send any state of a row that is not older than the sync's clock. Blocks.
+    /// Loads or opens the paged values of rows that were read without the lock, for sending. Such rows are read again, because
+    /// their pages may have changed; anti-entropy may send a row that is newer than its clock snapshot. Blocks.
     pub(in crate::replica) fn make_rows_sendable(
         &self,
         region: Region,

@@ -53,8 +53,7 @@ impl RowReader<'_> {
         Ok((keys, next))
     }
 
-    /// Returns the keys whose earliest deadline is within `period`. Misses deadlines that were spilled to save memory.
-    /// Blocks.
+    /// Returns the keys whose earliest deadline is within `period`. Misses keys evicted from the expiry index. Blocks.
     pub(crate) fn keys_expiring(
         &self,
         region: Region,

@@ -1,8 +1,8 @@
 //! Atomically drops a region from a stand-in after handoff. See rule 4 (handoff).
 //!
-//! Rows, clock and range tombstone are deleted in one batch. The batch also cancels the region's earlier clock notes, whose
-//! replay would restore the clock without the rows. The hints are kept. So are the region's actor and counter, so that no dot is
-//! issued twice and no counter share is incremented from an outdated total.
+//! Rows, clock and range tombstone are deleted in one batch. The batch also cancels the region's logged clock updates, whose
+//! replay would restore the clock without the rows. The hints are kept. So are the region's actor and dot counter, so that no dot
+//! is issued twice and no counter is incremented from an outdated total.
 //!
 //! A command that fetches rows from peers and then reads them locally pins the region until it has been evaluated.
 
@@ -68,7 +68,7 @@ impl Reclaimer<'_> {
             .collect()
     }
 
-    /// Root and hash of all that is known of a region: what [`Reclaimer::forget_region`] compares.
+    /// Returns a region's Merkle root and a hash of its clock and range tombstone, for detecting changes during a handoff.
     pub fn digest(&self, region: Region) -> (u128, u64) {
         self.regions.existing(region).map_or_else(
             || RegionState::default().digest_of_all(),
@@ -76,10 +76,9 @@ impl Reclaimer<'_> {
         )
     }
 
-    /// Forgets a region if its [`Reclaimer::digest`] still equals `expected`; later changes have not
-    /// been handed off. Returns `None` if the digest differs, or the region is empty, pinned or
-    /// `wanted` after all. `wanted` runs under the region's lock, so any later reader finds the
-    /// region gone. Blocks while it lists the stored rows.
+    /// Drops a region after handoff, if its [`Reclaimer::digest`] still equals `expected`. Returns `None` if the region has
+    /// changed, is empty or pinned, or if `wanted` reports that this node needs it again. `wanted` runs under the region's lock,
+    /// so any later reader finds the region gone. Blocks while it lists the stored rows.
     pub fn forget_region(
         &self,
         region: Region,

@@ -17,7 +17,7 @@ use crate::ring::slot::Token;
 
 /// The expiry indexes may use `1 / ONE_IN` as much memory as the row cache, in addition to it.
 const ONE_IN: u64 = 8;
-/// The number of keys per region that one expiry pass scans for deadlines that were dropped from the index.
+/// The number of keys per region that one pass scans to find expired keys that were evicted from the expiry index.
 const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
 /// Limits for a region's list of keys with range tombstones: (entries kept under memory pressure, entries reloaded per batch).
 const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
@@ -43,7 +43,8 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// Returns the tokens of about `limit` expired keys, found by scanning the Merkle leaves whose dropped index entries are due.
+    /// Returns the hashes of about `limit` expired keys that were evicted from the expiry index, by scanning the Merkle leaves
+    /// whose earliest deadline has passed.
     pub(super) fn due_among_spilled(
         &self,
         region: Region,
@@ -59,7 +60,7 @@ impl Reclaimer<'_> {
                 break;
             }
             let from = self.regions.lock(region).expiry_index.begin_visit(leaf);
-            // The scan must see every key whose index entry was dropped.
+            // Commit first, because the scan reads only the store and must see every key evicted from the expiry index.
             self.committer.commit_pending();
             let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
             let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
@@ -70,7 +71,7 @@ impl Reclaimer<'_> {
                         return ControlFlow::Break(());
                     }
                     let end = end_of(cell).unwrap_or(u64::MAX);
-                    // Include expired keys, because deleting them may fail.
+                    // Expired keys also count towards the earliest deadline, so that they are found again if deleting them fails.
                     earliest = earliest.min(end);
                     due.extend((end < now).then_some(token));
                     visited += 1;
@@ -89,7 +90,7 @@ impl Reclaimer<'_> {
             .all()
             .filter_map(|region| self.regions.peek(region))
         {
-            // Keep the most recent collection, whose count may be in progress.
+            // Keep the rank counts of the most recently used collection, because a query may still be building them.
             state.ranks.get_mut().keep(1);
             while state.ended.len() > LISTED.0 {
                 state.ended.pop_last();
@@ -98,7 +99,7 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// Reloads keys with range tombstones for one region whose list was trimmed and has since become empty. Blocks.
+    /// Rebuilds one region's list of keys that await tombstone cleanup, if it was trimmed to save memory and is empty. Blocks.
     pub(crate) fn relist(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.peek(*region);

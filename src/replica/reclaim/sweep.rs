@@ -28,8 +28,8 @@ pub(crate) struct Expired {
 }
 
 impl Reclaimer<'_> {
-    /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Reads only those
-    /// keys, and the Merkle leaves whose dropped index entries are due.
+    /// Returns about `limit` keys that have expired or have expired fields, choosing the earliest deadlines. Uses the expiry
+    /// index, and scans only for keys that were evicted from that index.
     pub(crate) fn expired(
         &self,
         region: Region,
@@ -130,10 +130,10 @@ impl Reclaimer<'_> {
             .and_then(|state| state.hidden_until)
     }
 
-    /// Takes rows that the region's clear hides out of the store, `from` on, at most `limit` of them; answers where to go
-    /// on, or none when there is nothing left to do. Neither counts nor digest change: they left those when they were
-    /// hidden (see rule 9 (digests)). `found` is what [`Reclaimer::hidden_until`] said before the first of these looks: a
-    /// clear that came since hides rows that they may have missed.
+    /// Scans up to `limit` rows starting at `from`, and deletes the versions that the region's range tombstone hides. Returns the
+    /// row at which to resume, or `None` when done. Counts and digest already exclude those versions: see rule 9 (digests).
+    /// `found` is the result of [`Reclaimer::hidden_until`] before the first batch; if it has changed, a later flush needs
+    /// another purge.
     pub(crate) fn purge(
         &self,
         region: Region,
@@ -167,8 +167,8 @@ impl Reclaimer<'_> {
         Ok(rows.last().map(|(row, _)| after(row)))
     }
 
-    /// Lets go of a region's clear if its clock covers it. To be called when all that [`Reclaimer::purge`] did is in the
-    /// store; a clear that came since stays.
+    /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
+    /// [`Reclaimer::purge`] are committed.
     pub(crate) fn drop_clear(&self, region: Region) -> Result<(), Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let Some(mut state) = self.regions.existing(region) else {
@@ -242,7 +242,7 @@ impl Reclaimer<'_> {
             .map(|(row, _)| after(row)))
     }
 
-    /// What a key's clearings hide: what [`Reclaimer::purge_key`] takes out, to be given to [`Reclaimer::purged_key`].
+    /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.
     pub(crate) fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
         Ok(self
             .reader
@@ -328,8 +328,9 @@ impl Reclaimer<'_> {
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
 
-    /// Whether sums are kept for a key. [`Replica::take_off`](crate::replica::Replica::take_off) is due once all owners know its
-    /// tombstone, and this replica has all that they wrote before they did.
+    /// Returns whether a purged collection still has saved counter totals.
+    /// [`Replica::take_off`](crate::replica::Replica::take_off) may process them once all owners have the range tombstone and
+    /// this replica has all their earlier writes.
     pub(crate) fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(cell

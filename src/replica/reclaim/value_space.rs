@@ -24,7 +24,7 @@ impl Overgrown {
 }
 
 impl Reclaimer<'_> {
-    /// Whether [`Reclaimer::reclaim_space`] has anything to do.
+    /// Returns whether any large value awaits deletion or migration into pages.
     pub(crate) fn has_space_to_reclaim(&self) -> bool {
         self.pages.has_garbage() || !self.overgrown.is_empty()
     }

@@ -57,7 +57,7 @@ impl RegionSize {
 pub(crate) struct Victim {
     pub(crate) db: Db,
     pub(crate) key: Bytes,
-    /// When it was last written, in milliseconds since the epoch.
+    /// The key's last write time, in milliseconds since the epoch.
     pub(crate) written_ms: u64,
     bytes: u64,
     /// The eviction priority; the lowest is evicted first.
@@ -131,8 +131,8 @@ impl VictimPicker {
             }
         }
         if sample.is_empty() {
-            // A hash with only expiring fields counts as expiring but cannot be evicted, so give up after enough unsuccessful
-            // sampling.
+            // A volatile policy may never find a key: a hash whose fields alone have TTLs counts as expiring, but cannot be
+            // evicted. So give up after enough unsuccessful sampling.
             return (!policy.is_volatile || self.keys_read_without_victim < 4 * keys)
                 .then(Vec::new);
         }

@@ -35,7 +35,7 @@ pub(super) struct HeldRegions<'a> {
     entered: Vec<Region>,
     /// Collects the keys that are read.
     used: Option<&'a RefCell<Vec<KeyId>>>,
-    /// The number of `entered` regions that are registered as held by a long-running operation.
+    /// The number of this step's regions that are already registered as held by a long-running operation.
     noted: usize,
     /// The rows and memory used by the whole step.
     pub(crate) effort: Effort,
@@ -223,7 +223,7 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
-        // Unsupported in a cluster, where a step releases its regions before it commits.
+        // Listing all keys is unsupported in a cluster, where a step releases its regions before it commits.
         if self.used.is_some() {
             return Ok(None);
         }

@@ -79,7 +79,7 @@ impl StepEvaluator<'_> {
         })
     }
 
-    /// Makes later increments in a region start new counter shares, because a step of unknown outcome may have changed the
+    /// Makes this node start new running sums for a region's counters, because a step of unknown outcome may have changed the
     /// current ones. See rule 3 (counters).
     pub(crate) fn close_shares(&self, region: Region) {
         if let Some(mut state) = self.regions.existing_beside(region) {

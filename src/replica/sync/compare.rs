@@ -119,8 +119,8 @@ impl AntiEntropy<'_> {
         self.join_if(region, peer, (mine, theirs), |pulls| pulls.is_proven(peer))
     }
 
-    /// Like [`AntiEntropy::join`], for a copy of a region, such as a backup's. It needs no proof, since all its rows were merged
-    /// and not only those that a comparison found.
+    /// Merges the clock of a region's copy, such as a backup. Unlike [`AntiEntropy::join`], it needs no check for missed rows,
+    /// because every row of the copy was merged.
     pub fn join_copy(
         &self,
         region: Region,
@@ -159,8 +159,7 @@ impl AntiEntropy<'_> {
         if !state.clock.covers(&peer.clock) {
             state.learn();
             let news = peer.clock.without(&state.clock);
-            // Other pulls may still find versions at their peers that this join marks as
-            // superseded.
+            // Notify concurrent syncs that these dots are superseded, because their peers may still hold the versions.
             state.syncs_in_flight.note_gone(&news);
             state.clock.join(&peer.clock);
         }
@@ -203,10 +202,9 @@ impl AntiEntropy<'_> {
         Ok(change)
     }
 
-    /// Merges the next rows of a region's copy, in ascending order. `from` is where the previous
-    /// page ended; returns where this one ends. Local rows in that range that the copy lacks are
-    /// merged with an empty cell, since the copy may have seen the deletion of rows that another
-    /// copy brought. An empty page covers the rest of the region.
+    /// Merges the next page of rows from a region's backup. `from` is where the previous page ended; returns where this one ends.
+    /// Local rows in that range that the backup lacks are merged with an empty cell, which applies the deletions that the backup
+    /// has seen. An empty page covers the rest of the region.
     pub(crate) fn restore_rows(
         &self,
         region: Region,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::region_snapshot::Snapshot;
 use crate::causality::{Clock, Dot};
 
-/// The maximum number of rows recorded for a second comparison. With more, the pull restarts.
+/// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts.
 const MOST: usize = 1_000;
 
 /// The anti-entropy pulls of a region that are in progress.
@@ -73,14 +73,14 @@ impl SyncsInFlight {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
-    /// Returns empty records of the same pulls, for a reservation's private state. No pull begins or ends until
-    /// [`SyncsInFlight::rejoin`].
+    /// Returns an empty record for each sync in progress, in which a reservation tracks its own changes. No sync begins or ends
+    /// until [`SyncsInFlight::rejoin`].
     pub(crate) fn split_off(&self) -> SyncsInFlight {
         let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
         SyncsInFlight(self.0.iter().map(blank).collect())
     }
 
-    /// Merges the records that a reservation collected in `part`.
+    /// Reports the changes that a reservation tracked in `part` to the syncs in progress.
     pub(crate) fn rejoin(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
             pull.gone.join(&part.gone);
@@ -110,8 +110,8 @@ impl SyncsInFlight {
         self.0.is_empty()
     }
 
-    /// Marks a row that gains versions for another comparison with each peer that had seen them. If a pull delivered them, `by`
-    /// must be that pull's own clock object, because pulls are identified by its address.
+    /// Makes each sync compare `row` again if its peer had seen the newly arrived `dots`, and so may have deleted them. `by`
+    /// exempts the sync that delivered them, and must be that sync's own clock object, because it is compared by address.
     pub(crate) fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));

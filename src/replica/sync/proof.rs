@@ -76,7 +76,7 @@ impl AntiEntropy<'_> {
                 break;
             }
         }
-        // Read last: see [`AntiEntropy::compare`].
+        // Read the incarnation after the rows, so that the requester detects a concurrent drop of the region.
         Ok(HeldVersions {
             rows,
             next,

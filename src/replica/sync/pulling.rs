@@ -1,4 +1,4 @@
-//! The handle of one pull: it registers the pull with its region and finds the rows still missing.
+//! The handle of a pull, a one-way anti-entropy sync from a peer. It registers the pull and finds the rows still missing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Pulling {
             .map(read)
     }
 
-    /// Records that every version that was due has arrived. [`AntiEntropy::join`](crate::replica::AntiEntropy::join) insists on it.
+    /// Records that the sync missed none of the peer's versions, which is required before the peer's clock is merged.
     pub fn note_proven(&self) {
         let mut state = self.replica.regions.lock(self.region);
         state.syncs_in_flight.note_proven(&self.peer);

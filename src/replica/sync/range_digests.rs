@@ -99,11 +99,10 @@ impl RangeFindings {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// To ask the peer about these key ranges, ascending, and to let [`Comparison::receive`] the answer.
+    /// Send these ascending key ranges to the peer, and pass its response to [`Comparison::receive`].
     Ask(Vec<Described>),
     /// Merge these empty rows, which deletes the local versions that the peer has seen and deleted.
     Merge(LeafRows),
-    /// The comparison is complete.
     Done,
 }
 
@@ -224,7 +223,8 @@ impl Comparison {
                 Some(Left::Unsaid(piece)) => vec![piece],
                 Some(Left::Unread(key_range)) => {
                     let (pieces, rest) = replica.anti_entropy().cut(region, key_range)?;
-                    // A remainder means that the full row limit was read, including hidden rows.
+                    // If part of the range is left unread, the scan has used up this request's row limit, possibly on hidden
+                    // rows.
                     read += if rest.is_some() { READ } else { 0 };
                     self.left.extend(rest.map(Left::Unread));
                     pieces
@@ -292,7 +292,7 @@ impl Comparison {
             .filter(|(at, row)| is_compared(*at, row))
             .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
-        // A row that differs at the peer is both listed as lacking and sent.
+        // If the peer has a different version of a row, that version replaces the empty placeholder inserted above.
         rows.extend(found.rows);
         let (differing, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
             found.differing.into_iter().collect(),
@@ -324,7 +324,7 @@ struct End {
 }
 
 impl End {
-    /// Returns `None` if the position is outside the requested ranges, or the response made no progress.
+    /// Validates the position at which a response ended. Returns `None` if it is outside the request or makes no progress.
     fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
         let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
@@ -451,7 +451,7 @@ struct Cutter {
     pieces: Vec<(Bytes, u64, u128)>,
     /// How many times the range length was doubled by merging pairs.
     doubled: u32,
-    /// The first few row keys with their hashes, used if the range has no more.
+    /// The first few row keys with their hashes. If the range has no other rows, the hashes are sent instead of a digest.
     named: Vec<(Bytes, u128)>,
     last: Vec<u8>,
 }

@@ -22,10 +22,9 @@ pub(crate) type WaiterId = (NodeId, u64);
 /// The awaited key, and the type that it must hold; `None` if any change wakes the client.
 pub(crate) type Wanted = (Db, Bytes, Option<Kind>);
 
-/// The key index that makes a woken client retry all its keys.
+/// A special key index in a wake-up, which makes the blocked client retry all its keys.
 pub(crate) const ALL: u64 = u64::MAX;
 
-/// A node's queues of blocked clients.
 #[derive(Default)]
 pub(crate) struct Queues {
     state: Mutex<State>,
@@ -45,13 +44,13 @@ struct State {
 
 #[derive(Default)]
 struct Queue {
-    /// Keyed by queue position.
+    /// The blocked clients, by queue position.
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Held by the task that wakes this queue's clients.
     serving: Arc<tokio::sync::Mutex<()>>,
     /// Whether the key has changed since clients were last woken.
     stirred: bool,
-    /// The key's fingerprint when clients were last woken, if ever.
+    /// A fingerprint of the key's contents when its blocked clients were last woken, if ever.
     seen: Option<Bytes>,
 }
 
@@ -73,7 +72,7 @@ enum Turn {
     Awaited(oneshot::Sender<u64>),
     /// The client was woken, and is retrying its command.
     Taken,
-    /// The client is retrying, and must retry again for the key with this index.
+    /// The client was woken again during its retry, and must then retry the key with this index.
     Owed(u64),
 }
 
@@ -156,12 +155,11 @@ impl Queues {
         self.moved.notify_waiters();
     }
 
-    /// Returns whether any client is blocked.
     pub(crate) fn any(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the ids of a key's queues, one per awaited type.
+    /// Returns the ids of a key's queues of blocked clients: one per data type that clients wait for.
     pub(crate) fn of_key(&self, db: Db, key: &Bytes) -> Vec<Wanted> {
         let state = self.state.lock();
         let first = (db, key.clone(), None);
@@ -172,7 +170,7 @@ impl Queues {
         queues.map(|(wanted, _)| wanted.clone()).collect()
     }
 
-    /// Returns the ids of all queues, each with its key's fingerprint at the last wake-up.
+    /// Returns the id of each queue of blocked clients, with a fingerprint of its key's contents at the last wake-up.
     pub(crate) fn all(&self) -> Vec<(Wanted, Option<Bytes>)> {
         self.state
             .lock()
@@ -207,7 +205,7 @@ impl Queues {
         Some(queue.serving.clone())
     }
 
-    /// Returns and clears the key's changed flag, and records `seen` as its current fingerprint.
+    /// Returns whether the key was marked as changed, clears the mark, and stores `seen` as the fingerprint of its contents.
     pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
         let mut state = self.state.lock();
         state.queues.get_mut(wanted).is_some_and(|queue| {
@@ -216,7 +214,7 @@ impl Queues {
         })
     }
 
-    /// Returns the key's changed flag without clearing it.
+    /// Returns whether the key was marked as changed since its blocked clients were last woken.
     pub(super) fn is_stirred(&self, wanted: &Wanted) -> bool {
         self.state
             .lock()
@@ -225,8 +223,8 @@ impl Queues {
             .is_some_and(|queue| queue.stirred)
     }
 
-    /// Returns the next client after position `behind`. Skips clients whose request hash is in `in_vain`, because the same
-    /// request just found nothing.
+    /// Returns the next blocked client after queue position `behind`. Skips clients whose command has just found no data for
+    /// another client; `in_vain` holds the hashes of those commands.
     pub(in crate::replication) fn next(
         &self,
         wanted: &Wanted,

@@ -50,7 +50,7 @@ use crate::resp::Reply;
 /// Queues blocked clients and wakes them.
 pub(crate) struct Waiters {
     core: Arc<CoordinatorCore>,
-    /// Shared with waiting clients, which must not keep the replica open.
+    /// In its own `Arc`, so that blocked clients can hold the queues without keeping the replica open.
     queues: Arc<Queues>,
 }
 
@@ -75,7 +75,7 @@ impl Waiters {
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
         let started = start(task);
-        // Checked after the write, because a client that is queued later reads the key itself.
+        // Check for blocked clients after the write: a client that blocks later will see the written data itself.
         if !self.queues.any() {
             return started;
         }
@@ -151,8 +151,8 @@ impl Waiters {
             .collect()
     }
 
-    /// Delays the reply until the blocked clients are served. A blocking command (`waits`) may itself be a woken client's retry,
-    /// so it must not wait for the queue's lock.
+    /// Delays a write's reply until the clients blocked on its keys are served. `waits` is set if the write is itself a blocking
+    /// command. It then skips locked queues, since the lock holder may be waiting for this very command.
     fn serve_before_reply(
         self: &Arc<Self>,
         wanted: Vec<Wanted>,
@@ -180,7 +180,7 @@ impl Waiters {
         })
     }
 
-    /// Returns the keys to which a write may add data for blocked clients: all but those that it waits for itself.
+    /// Returns the keys to which a write may add data: all its keys except those that it blocks on, such as `BLMOVE`'s source.
     fn fed_by(&self, task: &Task) -> Vec<Bytes> {
         let call = task.call();
         let awaited = task
@@ -371,7 +371,7 @@ struct Places(Vec<Place>);
 struct Place {
     node: NodeId,
     me: NodeId,
-    /// `None` if the client is queued at another node.
+    /// This node's queues of blocked clients; `None` if the client is queued at another node.
     here: Option<Arc<Queues>>,
     env: Arc<dyn Env>,
     awaited: Awaited,
@@ -537,7 +537,7 @@ pub async fn wait<E>(
     }
 }
 
-/// Like [`Places::turn`], but also returns `None` when a key changes coordinator.
+/// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
 async fn next_turn(
     current: &impl Fn() -> Arc<Coordinator>,
     queues: &Queues,

@@ -25,13 +25,13 @@ use crate::replication::step::{entry, takeover};
 use crate::replication::{Coordinator, CoordinatorCore};
 use crate::resp::Reply;
 
-/// The maximum number of export feeds per node. Each keeps the store from dropping old tables, and may buffer [`TAP_BYTES`] of
-/// changes.
+/// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
+/// [`TAP_BYTES`] of changes.
 pub(super) const MAX_FEEDS: usize = 8;
-/// Memory for the changes that a follower has not been sent: Redis' default limit for a replica.
+/// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
 const TAP_BYTES: usize = 256 << 20;
 
-/// The export feeds that are open on this node.
+/// The exports to which this node is supplying a snapshot or changes (its feeds).
 #[derive(Default)]
 pub(crate) struct Feeds {
     gate: Arc<Gate>,
@@ -49,17 +49,17 @@ struct Feed {
     plan: FeedPlan,
     regions: Vec<Region>,
     hold: Mutex<Option<(Closed, Guard)>>,
-    /// Locked only on threads that may block.
+    /// The data that remains to be exported. Lock it only on threads that may block.
     output: Mutex<Output>,
 }
 
 #[derive(Default)]
 struct Output {
-    /// The first of two passes over the snapshot. Followers need its length and version before its first byte.
+    /// A preliminary pass that computes the snapshot's length and RDB version, which must be sent before its data.
     to_measure: Option<Records>,
     to_send: Option<Records>,
     tap: Option<Arc<Tap>>,
-    /// The changed regions that remain to be sent in this round.
+    /// The changed regions that remain to be sent in the export's current pass.
     round: Vec<Region>,
     unsent: BytesMut,
 }
@@ -213,7 +213,7 @@ impl Feed {
                 second.push(other);
             }
         }
-        // A region may have moved to other owners since the feed was opened.
+        // A region may have moved to other owners since the export began.
         check_exportable(coordinator, &self.regions)?;
         let now = coordinator.env.now_ms();
         let records = |copies| Some(Records::new(copies, now, self.plan.version));
@@ -239,7 +239,7 @@ impl Feed {
             .map_or(Reply::Nil, |records| records.summary.to_reply()))
     }
 
-    /// Returns the next chunk, and whether it ends the snapshot or the round of changes.
+    /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
     fn read(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
@@ -295,7 +295,7 @@ fn changes_of(
     region: Region,
     version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
-    // Fail early if the view did not get the region's lock, before any recorded changes are consumed.
+    // This dummy read fails if the region could not be locked, before the export's buffered changes are consumed.
     view.cell(b"")?;
     let mut changes = Changes::new(version);
     for (head, dirty) in tap.take(region)? {

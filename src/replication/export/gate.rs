@@ -12,11 +12,11 @@ pub(crate) struct Gate {
     opened: Notify,
 }
 
-/// Keeps a gate closed.
+/// A guard that pauses new writes while it exists.
 pub(crate) struct Closed(Arc<Gate>);
 
 impl Gate {
-    /// Closes the gate until the returned guard is dropped.
+    /// Pauses new writes until the returned guard is dropped.
     pub(crate) fn close(self: &Arc<Self>) -> Closed {
         self.closers.fetch_add(1, Ordering::SeqCst);
         Closed(self.clone())
@@ -28,7 +28,7 @@ impl Gate {
         self.closers.load(Ordering::SeqCst) > 0
     }
 
-    /// Waits until the gate is open.
+    /// Waits until writes are not paused.
     pub(crate) async fn pass(&self) {
         loop {
             let opened = self.opened.notified();

@@ -33,9 +33,9 @@ use crate::replica::TapError;
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
-/// The approximate size of one read. It is small because replicated writes share the link.
+/// The approximate size of an export chunk. It is small because replicated writes share the connection.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The interval between keepalive messages to the feeds.
+/// The interval between keepalive messages to the nodes that supply an export.
 const KEEP_EVERY: Duration = Duration::from_secs(1);
 /// The number of attempts to take the snapshot. An attempt can fail because a node has just died.
 const TRIES: usize = 4;
@@ -71,7 +71,7 @@ pub enum ExportError {
     /// This node may lack acknowledged writes.
     #[error(transparent)]
     CatchUp(#[from] CatchUpError),
-    /// Changes were lost.
+    /// Changes that were buffered for the export have been lost.
     #[error(transparent)]
     Tap(#[from] TapError),
     /// Rows could not be read.
@@ -79,21 +79,21 @@ pub enum ExportError {
     Fault(#[from] Fault),
 }
 
-/// The feeds of one export. They are closed when it is dropped.
+/// A running export. Dropping it releases its state on all nodes that supply data.
 pub struct Export {
     coordinator: Arc<Coordinator>,
     number: u64,
     sources: Vec<NodeId>,
 }
 
-/// One pass over all feeds. The first pass yields the snapshot, and each later pass the changes made before it began.
+/// One pass over all nodes of an export. The first yields the snapshot, and each later one the changes made before it began.
 pub struct Round<'a> {
     export: &'a Export,
     sources: &'a [NodeId],
 }
 
 impl Export {
-    /// Takes the snapshot that a follower has asked for.
+    /// Starts an export by taking a consistent snapshot on all coordinators.
     pub async fn begin(
         coordinator: &Arc<Coordinator>,
         scope: ScanScope,
@@ -129,7 +129,7 @@ impl Export {
             };
             export.ask(*node, FeedStep::Open(plan))
         });
-        // All answers are awaited, so that no feed is opened after it was closed.
+        // Await all responses, even after an error, so that no node opens the export after the request to close it.
         join_all(opened)
             .await
             .into_iter()
@@ -165,7 +165,7 @@ impl Export {
         Ok(sum)
     }
 
-    /// Begins the next round; the one before must have been read to its end.
+    /// Begins the export's next pass over all nodes. The previous pass must have been read to its end.
     pub fn round(&self) -> Round<'_> {
         Round {
             export: self,
@@ -173,7 +173,7 @@ impl Export {
         }
     }
 
-    /// Sends keepalives to all feeds until one fails, and returns that error.
+    /// Sends keepalives to all nodes of the export until one fails, and returns that error.
     pub async fn keep(&self) -> ExportError {
         loop {
             sleep(KEEP_EVERY).await;
@@ -211,7 +211,7 @@ impl Drop for Export {
 }
 
 impl Round<'_> {
-    /// Returns the next chunk, which may be empty, or `None` at the end of the round.
+    /// Returns the export's next chunk, which may be empty, or `None` at the end of this pass.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
         let Some((node, others)) = self.sources.split_first() else {
             return Ok(None);
@@ -227,7 +227,7 @@ impl Round<'_> {
     }
 }
 
-/// The partitions of a scope, by coordinator.
+/// Returns the partitions to export, grouped by coordinator.
 fn shares_of(
     coordinator: &Coordinator,
     scope: ScanScope,

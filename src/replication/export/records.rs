@@ -1,4 +1,4 @@
-//! One pass over copies of regions, which turns their keys into the records of an RDB file.
+//! Encodes the keys in snapshots of regions as the records of an RDB file.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl Records {
         }
     }
 
-    /// The next bytes, and whether they are the last.
+    /// Returns the next chunk of RDB data, and whether it is the last.
     pub(crate) fn read(&mut self) -> Result<(Bytes, bool), Fault> {
         let mut out = Vec::new();
         let mut more = true;

@@ -1,4 +1,4 @@
-//! What a snapshot holds, and what it leaves out.
+//! Statistics of an exported snapshot, including the data that its RDB version cannot represent.
 
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
@@ -16,7 +16,7 @@ pub struct ExportSummary {
     pub dropped_expiries: u64,
     /// Function libraries that the RDB version cannot represent.
     pub dropped_libraries: u64,
-    /// Streams that Redis 8.8 and Valkey 9.1 misread.
+    /// The number of exported streams that Redis 8.8 and Valkey 9.1 would load incorrectly.
     pub legacy_streams: u64,
 }
 
@@ -67,7 +67,7 @@ impl ExportSummary {
         Reply::map(figures.map(|(name, figure)| (name, Reply::Int(figure.cast_signed()))))
     }
 
-    /// Reads what [`ExportSummary::to_reply`] made.
+    /// Decodes a summary encoded by [`ExportSummary::to_reply`].
     pub(crate) fn from_reply(reply: &Reply) -> Option<ExportSummary> {
         let figure = |name| u64::try_from(int(field(reply, name))?).ok();
         Some(ExportSummary {

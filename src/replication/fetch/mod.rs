@@ -8,8 +8,8 @@
 //! drops OpenSource   ─── Enough ─────────────▶  SourceTable::remove; SourceTable::retain drops abandoned sources
 //! ```
 //!
-//! The reader sets the pace, so other messages pass between two parts. Numbers are random, so that a request from before a
-//! restart finds no other source.
+//! The reader requests each chunk, so other messages can pass in between. Each transfer has a random id, so that a request from
+//! before a restart cannot match another transfer.
 //!
 //! | source | request | position | closed by |
 //! |---|---|---|---|
@@ -30,7 +30,7 @@ use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{FetchRequest, PeerRefusal, Request, Response};
 
-/// Why a part did not arrive.
+/// Why a chunk of data could not be fetched from a peer.
 #[derive(Debug)]
 pub(crate) enum PartError {
     /// The link failed, or the time limit passed.
@@ -38,11 +38,11 @@ pub(crate) enum PartError {
     Refused(PeerRefusal),
 }
 
-/// Requests parts from one peer.
+/// Fetches large data from one peer in chunks.
 pub(crate) struct PartReader {
     env: Arc<dyn Env>,
     peer: NodeId,
-    /// The time limit for each part.
+    /// The time limit for fetching each chunk.
     limit: Duration,
 }
 
@@ -52,7 +52,7 @@ impl PartReader {
         PartReader { env, peer, limit }
     }
 
-    /// Requests one part. A range of a loan is requested a second time if the link breaks, since reading it changes nothing.
+    /// Fetches one chunk. If the connection breaks, a read of a loan is retried once, since it is idempotent.
     pub(crate) async fn next(&self, request: FetchRequest) -> Result<Response, PartError> {
         let may_repeat = matches!(request, FetchRequest::Read(..));
         let request = Request::Fetch(request);
@@ -69,21 +69,21 @@ impl PartReader {
         }
     }
 
-    /// Makes this reader responsible for closing the source with this number.
+    /// Returns a handle to the data that the peer holds under id `number`. Dropping the handle releases that data.
     pub(super) fn open(self, number: u64) -> OpenSource {
         let reader = self;
         OpenSource { reader, number }
     }
 }
 
-/// A source that a peer keeps for this node. Dropping it closes the source.
+/// A handle to data that a peer holds for this node to fetch. Dropping it makes the peer release the data.
 pub(super) struct OpenSource {
     reader: PartReader,
     number: u64,
 }
 
 impl OpenSource {
-    /// Requests one part, with the request that `request` builds from the number of the source.
+    /// Fetches one chunk from the peer. `request` builds the request from the transfer's id.
     pub(crate) async fn next(
         &self,
         request: impl FnOnce(u64) -> FetchRequest,

@@ -1,4 +1,4 @@
-//! The holder's side: the sources that peers are reading.
+//! Tracks the data that this node holds for peers to fetch in chunks (sources): long replies, loans and exports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Up to `MAX` sources by number, each with the time of its last use.
+/// Data that peers are fetching from this node, keyed by transfer id, with last-use times. Holds at most `MAX` entries.
 pub(crate) struct SourceTable<T, const MAX: usize = { usize::MAX }>(
     Mutex<BTreeMap<u64, (T, Instant)>>,
 );
@@ -18,7 +18,7 @@ impl<T, const MAX: usize> Default for SourceTable<T, MAX> {
 }
 
 impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
-    /// Adds a source. Returns false if the table is full.
+    /// Adds an entry under id `number`. Returns false if the table is full.
     pub(crate) fn insert(&self, number: u64, source: T) -> bool {
         let mut all = self.0.lock();
         let fits = all.len() < MAX;
@@ -28,7 +28,7 @@ impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
         fits
     }
 
-    /// Returns a source, and resets its idle time.
+    /// Returns the entry with id `number`, and resets its idle time.
     pub(crate) fn touch(&self, number: u64) -> Option<T> {
         let mut all = self.0.lock();
         let (source, used) = all.get_mut(&number)?;
@@ -36,7 +36,7 @@ impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
         Some(source.clone())
     }
 
-    /// Runs `access` on a source without resetting its idle time.
+    /// Runs `access` on the entry with id `number`, without resetting its idle time.
     pub(crate) fn with<R>(&self, number: u64, access: impl FnOnce(&mut T) -> R) -> Option<R> {
         Some(access(&mut self.0.lock().get_mut(&number)?.0))
     }
@@ -49,7 +49,7 @@ impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
         self.0.lock().remove(&number);
     }
 
-    /// Drops each source that `keep` rejects, given the source and its idle time.
+    /// Drops each entry for which `keep`, given the entry and its idle time, returns false.
     pub(crate) fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
         let mut all = self.0.lock();
         all.retain(|_, (source, used)| keep(source, used.elapsed()));
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_table_accepts_a_source_after_an_idle_one_is_dropped() {
+    async fn a_full_transfer_table_accepts_a_new_entry_after_an_idle_one_is_dropped() {
         let sources = SourceTable::<char, 2>::default();
         assert!(sources.insert(1, 'a') && sources.insert(2, 'b') && !sources.insert(3, 'c'));
         tokio::time::sleep(Duration::from_secs(2)).await;

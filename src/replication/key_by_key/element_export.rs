@@ -89,7 +89,7 @@ fn image(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(head.into_iter().chain(parts).collect()))
 }
 
-/// Parses the reply of [`image`].
+/// Parses the reply of the internal `.IMAGE` command ([`image`]), which describes a key without its elements.
 pub(crate) fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
@@ -236,7 +236,7 @@ fn deadline_of(ms: i64) -> Deadline {
     Deadline::from(u64::try_from(ms).ok())
 }
 
-/// Builds an image from its values, winner first; `None` if there are none.
+/// Groups a value and its siblings, given with the visible value first; `None` if there are no values.
 fn image_of(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<Image> {
     let mut values = values.into_iter();
     let (winner, siblings) = (values.next()?, values.collect());

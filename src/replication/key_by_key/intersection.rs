@@ -64,7 +64,7 @@ impl Fallback<'_> {
             .is_ok()
     }
 
-    /// Fails with WRONGTYPE if the key holds neither a set nor a collection of `kind`.
+    /// Returns an input set's type and size. Fails with WRONGTYPE if the key holds neither a set nor a `kind`.
     async fn measure<'a>(self, key: &'a Bytes, kind: Kind) -> Result<Input<'a>, Finished> {
         let is_sorted = kind == Kind::Zset
             && self.plain("TYPE", [key.clone()]).await?.reply != Reply::status("set");

@@ -49,8 +49,8 @@ impl Fallback<'_> {
             return Ok(Reply::Nil.into());
         }
         self.plain("LLEN", [target.clone()]).await?;
-        // A plain pop waits until woken clients have retried, and this command may be such a retry. The blocking form skips that
-        // wait, and does not block when called here.
+        // Use `BLPOP` or `BRPOP`, which do not block here. A plain pop would delay its reply until woken clients have retried,
+        // and this command may itself be such a retry.
         let pop = if from == End::Left { "BLPOP" } else { "BRPOP" };
         let taken = self.plain(pop, [source.clone(), "0".into()]).await?;
         let Reply::Array(mut popped) = taken.reply else {

@@ -4,7 +4,7 @@
 //! The command is split into single-region commands, which are not atomic together. A copy is written before its source is
 //! deleted. Only the source versions that were read are deleted, so a concurrent write survives.
 //!
-//! `MIGRATE` and a restore with `ANEW` use the same [internal commands](element_export).
+//! `MIGRATE`, and restoring a backup as new writes (`ANEW`), also copy keys with [internal commands](element_export).
 //!
 //! Scripts and transactions also fall back if a 0.2.0 node is a member, or if they call a command such as `KEYS`: see
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
@@ -56,7 +56,7 @@ impl Coordinator {
             );
         }
         let (this, regions) = (self.clone(), regions.to_vec());
-        // A detached command completes even if its client disconnects, but is missing from `DYNAMO.TRACE`.
+        // Run long commands in their own task, so that they survive a client disconnect. `DYNAMO.TRACE` misses their events.
         let is_long = task.spec.across == Across::Gather || task.args.len() >= MANY_ARGUMENTS;
         let work = async move {
             match task.spec.across {
@@ -352,7 +352,7 @@ impl Fallback<'_> {
         Ok((page, next))
     }
 
-    /// Copies `source` to `target`: first the string in `read`, then the collections a page at a time.
+    /// Copies `source` to `target`: first its string value, which the caller has fetched, then its elements a page at a time.
     async fn put_all(
         self,
         source: &Bytes,
@@ -539,8 +539,8 @@ impl Fallback<'_> {
         })
     }
 
-    /// Runs another command with this task's context. The name changes together with the spec, because a peer looks up a
-    /// forwarded command by its name.
+    /// Runs the command `name` with this task's database and quorums. Also replaces the name in the arguments, because a peer
+    /// looks up a forwarded command by that name.
     async fn run_as(self, name: &'static str, args: Vec<Bytes>) -> Result<Finished, Finished> {
         let mut task = self.task.clone();
         task.spec = known(name)?;
@@ -643,7 +643,7 @@ impl RowSource for Gathered {
     }
 }
 
-/// Builds a cell from a value and its siblings, giving the winner the highest dot.
+/// Builds a cell from a value and its siblings, giving the visible value the highest dot.
 fn cell_of(image: &Image) -> Cell {
     let values = image.siblings.iter().chain([&image.winner]);
     Cell::of(values.zip(1..).map(|((data, deadline), counter)| {
@@ -665,7 +665,7 @@ fn known(name: &'static str) -> Result<&'static Spec, Finished> {
         .ok_or_else(|| Finished::not_done(format!("{name} is missing")))
 }
 
-/// An element without a deadline or siblings, as an argument of `.FILL`.
+/// Encodes a collection element without expiry or siblings as an argument of the internal `.FILL` command.
 fn encode_element(kind: Kind, name: Bytes, value: Bytes) -> Bytes {
     let image = Image {
         winner: (value, Deadline::Never),

@@ -67,11 +67,11 @@ impl Coordinator {
                 .collect();
             fallback.run_internal(db, ".FILL", args).await?;
         }
-        // If `overwrites` is still set, all elements have expired and nothing was written.
+        // If the key has still not been overwritten, all its backed-up elements have expired and nothing was written.
         Ok((!overwrites).then_some(true))
     }
 
-    /// Loads the function libraries in the rows of [`LIBRARIES_KEY`].
+    /// Restores function libraries from the backed-up rows of [`LIBRARIES_KEY`].
     pub(crate) async fn restore_libraries(
         self: &Arc<Self>,
         rows: Vec<(Bytes, Cell)>,

@@ -12,7 +12,7 @@ use crate::memory::HEADROOM;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Task, arguments};
 use crate::resp::{Arguments, Reply};
 
-/// The position of a key in a split command: its part, and its index among that part's keys.
+/// The position of a key in a command split by region: its subcommand, and its index among that subcommand's keys.
 struct Place {
     part: usize,
     key: usize,
@@ -74,7 +74,8 @@ impl Coordinator {
     }
 }
 
-/// How many parts of a large command run concurrently. More would time out waiting for each other, and delay all other commands.
+/// How many per-region subcommands of a large command run concurrently. More would time out waiting for each other, and delay all
+/// other commands.
 const LARGE_PARTS_AT_ONCE: usize = 2;
 
 /// Splits the arguments by region, and returns each key's position in the parts. `regions` has the region of each key, in order.
@@ -115,8 +116,8 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<Place>) {
     (parts, places)
 }
 
-/// Returns the result of the whole command if a part failed. A write is not reported as not done if another part may have taken
-/// effect.
+/// Returns the result of a split command if one of its subcommands failed. A write is reported as having had no effect only if no
+/// subcommand can have taken effect.
 fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
     if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
@@ -128,7 +129,7 @@ fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
     }
 }
 
-/// Combines the replies of the parts into one.
+/// Combines the replies of the per-region subcommands into one.
 fn combined(replies: Vec<Reply>, combine: Combine, places: &[Place]) -> Reply {
     match combine {
         Combine::Sum => Reply::Int(

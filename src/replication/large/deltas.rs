@@ -21,7 +21,7 @@ use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::Coordinator;
 use crate::replication::repair::sync::SyncError;
 
-/// The maximum number of rows on which a delta queues, in addition to its rows with large values.
+/// A delayed delta joins per-row wait queues: those of its rows with large values, and at most this many others.
 const ROWS_IN_LINE: usize = 256;
 
 /// Whether a delta is small and need not queue behind large work.
@@ -130,8 +130,8 @@ async fn fetch_patched(
     {
         return Ok(());
     }
-    // A response covers only the dots in the request, so ask whether the patches were superseded. Ignore newer versions, which
-    // arrive with the queued patches.
+    // Ask the sender whether the patched versions that are still missing have been superseded. Ignore any newer versions in its
+    // response, since queued deltas will deliver them.
     let mut later = coordinator
         .syncs
         .ask_row(from, region, row, patches)

@@ -18,10 +18,10 @@ use crate::peer::response::{refuse, refused};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
 use crate::replication::{Coordinator, Finished};
 
-/// A delta with this many rows takes a millisecond or more.
+/// A delta with this many rows counts as long-running, since applying it takes a millisecond or more.
 const MANY_ROWS: usize = 512;
 
-/// The receiver of requests that are fully fetched and first in their queue. The node implements it.
+/// Handles a peer's requests once their data has been fetched and earlier requests are done. The node implements it.
 pub(crate) trait RequestHandler: Send + Sync + 'static {
     fn coordinator(&self) -> &Arc<Coordinator>;
 
@@ -133,7 +133,7 @@ async fn answer_in_order(
     let coordinator = handler.coordinator();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     coordinator.transfers.await_keys(region, keys).await;
-    // Freeing a large delta takes a while too, after its region's lock is released.
+    // Report progress until a large delta has also been freed, which is slow and happens after its region is unlocked.
     let in_progress = request
         .delta()
         .is_some_and(is_long)

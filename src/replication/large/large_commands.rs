@@ -28,8 +28,8 @@ impl Task {
         }
     }
 
-    /// Predicts whether the command is long-running. A script always holds its region's lock, which is how other clients get
-    /// `BUSY`.
+    /// Predicts whether the command is long enough to run without its region's lock. Scripts always keep the lock, which is how
+    /// other clients get `BUSY`.
     #[inline]
     pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
         let bytes: usize = self.args.iter().map(Bytes::len).sum();
@@ -45,7 +45,7 @@ impl Task {
         }
     }
 
-    /// Whether a command has large arguments that it will store, and that have no blobs yet.
+    /// Returns whether the command stores large arguments that must first be written to blob files.
     pub(in crate::replication) fn needs_preparing(&self, replica: &Replica) -> bool {
         let pages = replica.pages();
         self.args.iter().any(|arg| pages.needs_preparing(arg))

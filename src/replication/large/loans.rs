@@ -13,7 +13,7 @@ use crate::replication::fetch::SourceTable;
 /// The maximum number of values held for peers to fetch. Each may keep a deleted value on disk.
 const MOST: usize = 4_096;
 
-/// What is lent, by number.
+/// The values that this node holds for peers to fetch, by loan id.
 pub(super) type Loans = SourceTable<Lent, MOST>;
 
 #[derive(Clone)]

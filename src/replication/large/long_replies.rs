@@ -45,7 +45,7 @@ impl LongReplies {
     /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
     pub(crate) fn answer(&self, asker: NodeId, finished: Finished) -> Response {
         let view = self.core.view.load();
-        // A node that was removed may forward commands, but is refused when it asks for parts.
+        // Only members may fetch a reply in chunks. A removed node can still forward commands, but its fetches are refused.
         let has_long = finished.reply.has_long() && view.is_member(asker);
         match finished.reply {
             Reply::Long(long)
@@ -79,8 +79,8 @@ impl LongReplies {
         }
     }
 
-    /// Keeps a reply and returns its number. The number is random, so that a peer that asks for a
-    /// reply from before a restart does not get another one.
+    /// Stores a long reply for a peer to fetch, and returns its id. The id is random, so that a request from before a restart
+    /// cannot match another reply.
     fn keep(&self, long: Long) -> u64 {
         let number = self.core.env.random();
         self.kept.insert(number, long);
@@ -171,8 +171,8 @@ impl LongReplies {
 }
 
 impl Finished {
-    /// Fetches the elements that another node keeps, so that the reply can be read here or nested
-    /// in another. A large string becomes one bulk.
+    /// Fetches the rest of a reply that another node is streaming, so that it can be read here or nested in another reply. A
+    /// large string becomes one bulk string.
     pub async fn gathered(mut self) -> Finished {
         let inner = match &mut self.reply {
             Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),
@@ -235,7 +235,7 @@ pub(crate) async fn count(env: &dyn Env, long: &Long) -> Option<u64> {
 /// remaining. Returns the buffer, and whether more elements follow.
 ///
 /// # Errors
-/// When fewer elements can be read than were promised.
+/// Fails if the reply ends before its announced number of elements.
 pub(crate) async fn read_on(
     env: &dyn Env,
     long: &Long,

@@ -52,7 +52,7 @@ impl Progress {
         })
     }
 
-    /// Large work begins here.
+    /// Marks a large operation as in progress in `region`, which extends timeouts until the guard is dropped.
     pub fn begin(self: &Arc<Self>, region: Region) -> ProgressGuard {
         self.note_own(region, 1);
         let progress = self.clone();

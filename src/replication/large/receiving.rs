@@ -1,4 +1,4 @@
-//! The receiving side of transfers.
+//! Fetches large values and messages from peers in chunks.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,7 +25,7 @@ use crate::replica::LeafRows;
 use crate::replication::fetch::{OpenSource, PartReader};
 use crate::replication::repair::throttle::Work;
 
-/// The number of parts requested concurrently.
+/// The number of chunks of a large value that are requested concurrently.
 const WINDOW: usize = 4;
 
 /// Why a large value or message could not be fetched.
@@ -85,7 +85,7 @@ impl Transfers {
         if !loans.iter().any(is_new) {
             return Ok(None);
         }
-        // Wait for patches in flight: a value that is being modified always differs by one, and need not be fetched whole.
+        // Wait briefly: a patch in flight may deliver the missing version, which saves fetching the whole value.
         sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
         let lent = loans.iter().map(|(row, ..)| row.clone());
         let mut place = self.lines.enter(region, lent);
@@ -130,8 +130,8 @@ impl Transfers {
         drop(self.borrowed(peer, rows));
     }
 
-    /// Fetches and decodes the response behind a [`Response::Lent`]; returns other responses unchanged. Large values in rows are
-    /// fetched separately.
+    /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
+    /// unchanged. Large values in rows are fetched separately.
     pub(crate) async fn fetch_answer(
         &self,
         peer: NodeId,

@@ -6,10 +6,10 @@
 //! a large message   is replaced by one that names a loan ─▶ fetched into memory ─▶ read as if it had come whole
 //! ```
 //!
-//! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
-//! sender no memory. Each part is a sign of [progress](super::progress_reports). A transfer that fails is a message that was lost.
+//! Only a few chunks are in flight at a time, so other messages pass in between, and a slow receiver costs the sender no memory.
+//! Each chunk counts as [progress](super::progress_reports). A failed transfer is treated as a lost message.
 //!
-//! A removed node receives whole messages instead. See [`receiving`](super::receiving) for the other side.
+//! A node that was removed from the cluster cannot fetch, and is sent whole messages. See also [`receiving`](super::receiving).
 
 use std::ops::Range;
 
@@ -73,7 +73,7 @@ impl Transfers {
         self.call_lent(peer, delta.region, request).0
     }
 
-    /// Forwards a command. Its answer may have to be [fetched](Transfers::fetch_answer).
+    /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_answer) separately.
     pub(in crate::replication) fn forward(
         &self,
         peer: NodeId,
@@ -142,7 +142,7 @@ impl Transfers {
 
     /// Frees the data of a loan that the peer has finished fetching.
     pub fn end(&self, number: u64) {
-        // The entry stays, since it records when the loan was last read.
+        // Free only the bytes. The loan stays in the table, because the time of its last read extends the sender's timeout.
         if let Some(text) = self
             .loans
             .with(number, |lent| std::mem::take(&mut lent.text))
@@ -156,7 +156,8 @@ impl Transfers {
     pub(crate) fn forget_idle(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|Lent { region, text }, idle| {
-            // The receiver may be queued behind other large work in the region.
+            // Keep an idle loan longer while its region has large work in progress, since the peer may be queued behind that
+            // work.
             let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
             if text.is_empty() {
                 return idle < timeout;

@@ -26,7 +26,7 @@ pub(crate) struct GivenLeases {
 
 #[derive(Debug, Clone, Copy)]
 struct GivenLease {
-    /// May differ from `term.node`, because a cluster's first node coordinates before any term is claimed.
+    /// The lease holder. It may not be the term's node: a cluster's first node coordinates before any term is claimed.
     holder: NodeId,
     term: Term,
     until_ms: u64,
@@ -49,7 +49,6 @@ impl GivenLeases {
         })
     }
 
-    /// Enables or disables the granting of leases.
     pub(crate) fn set_on(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
@@ -98,7 +97,7 @@ impl GivenLeases {
         self.forgotten_for().is_some()
     }
 
-    /// Waits until all leases of this node's former incarnation have ended.
+    /// Waits until all leases that this node may have granted before its restart have expired.
     pub(crate) async fn outlast_forgotten(&self) {
         while let Some(left) = self.forgotten_for() {
             sleep(left).await;

@@ -43,14 +43,14 @@ struct Lessor {
     until_ms: u64,
 }
 
-/// The invalidation count before a request to a peer. The response is ignored if leases were invalidated meanwhile.
+/// How often leases had been invalidated when a request was sent. The response is ignored if that count has changed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseMark(u64);
 
 /// The leases that one peer is asked for.
 #[derive(Debug, Clone)]
 pub struct LeaseRequest {
-    /// Partitions, and this node's terms there; ascending.
+    /// The partitions to lease, in ascending order, each with this node's term.
     pub terms: Vec<(Partition, Term)>,
     peer: NodeId,
     asked_ms: u64,
@@ -84,7 +84,8 @@ impl HeldLeases {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Returns whether leases allow a local read in place of a read of `replicas` replicas. Triggers renewal if they expire soon.
+    /// Returns whether leases allow a local read instead of a quorum read with R = `replicas`. Triggers renewal if they expire
+    /// soon.
     pub(in crate::replication) fn cover_read(
         &self,
         view: &ClusterView,
@@ -169,7 +170,7 @@ impl HeldLeases {
         self.core.quorums.write_of(region.db).into()
     }
 
-    /// Resolves when reads would run out of leases before the next regular ping.
+    /// Waits until a read requests early lease renewal, because the leases would expire before the next regular ping.
     pub(crate) async fn until_urged(&self) {
         self.urge.notified().await;
     }
@@ -219,8 +220,8 @@ impl HeldLeases {
         LeaseMark(self.voided.load(Ordering::SeqCst))
     }
 
-    /// Records that these partitions were synced from a voting peer, which may then be asked for leases. `mark` was taken before
-    /// the sync.
+    /// Records that these partitions were synced from a voting peer, which may then be asked for leases. Does nothing if leases
+    /// were invalidated after `mark`, which the caller obtains before the sync.
     pub(crate) fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
         for partition in partitions {
             self.unless_voided(*partition, mark, |lessors| {

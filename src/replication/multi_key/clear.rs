@@ -30,7 +30,7 @@ struct Clearing {
 /// The [dots](crate::model::Delta::dot_of_clear) of range tombstones.
 type ClearDots = Vec<(Region, Dot)>;
 
-/// The pending response to a `Request::Clear`.
+/// The pending response of a peer that was asked to clear regions.
 type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
 
 /// Empties regions at their coordinators.
@@ -152,7 +152,7 @@ impl Clearer<'_> {
             );
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
             let whole = match self.coordinator.syncs.claim_and_catch_up(&left).await {
-                // This node may have briefly considered its peers down, and have much to sync. Retry.
+                // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
                     self.coordinator.terms.step_back(tried).await;
                     continue;
@@ -163,8 +163,7 @@ impl Clearer<'_> {
             if left.is_empty() {
                 break;
             }
-            // Another coordinator took over meanwhile, and may have written what this node had not
-            // seen.
+            // Retry the remaining regions: another coordinator took them over, and may have written keys that the flush missed.
             if Instant::now() < deadline {
                 self.coordinator.terms.step_back(tried).await
             } else {
@@ -198,8 +197,8 @@ impl Clearer<'_> {
         successors.into_iter().map(ask).collect()
     }
 
-    /// Clears each region under the term for which this node has caught up (`whole`). Returns the regions in which it was deposed
-    /// meanwhile, even if it has a new term: a range tombstone covers only locally known writes.
+    /// Makes one try at clearing the regions. `whole` has the term under which this node caught up on each. Returns the regions
+    /// in which it has been deposed since: they need another try, because a range tombstone covers only locally known writes.
     async fn clear_once(
         self,
         regions: &[Region],

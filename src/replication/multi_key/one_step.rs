@@ -57,7 +57,7 @@ impl MultiKey<'_> {
         mode: ClientMode,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
-        // Holding the view delays ownership changes until this work is done.
+        // Ownership changes wait until this reference to the cluster view is dropped.
         let view = self.core.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
@@ -90,7 +90,7 @@ impl MultiKey<'_> {
             return self.start_cluster_step(task.clone(), mode, is_command, otherwise);
         }
         let now = self.core.env.now_ms();
-        // Scripts are skipped, because they record each key access as they run.
+        // Record key accesses for eviction. Scripts are skipped, because they record their own as they run.
         for (db, call) in calls.iter().filter(|(_, call)| !script::is(call.spec)) {
             self.core.note_use(*db, call, now);
         }
@@ -148,7 +148,7 @@ impl MultiKey<'_> {
         Started::Later(Box::pin(async move {
             match this.finish(started).await {
                 finished if is_no_step(finished.outcome, is_command) => {
-                    // The last other member may have left meanwhile.
+                    // If the cluster has meanwhile shrunk to this node, the task can run as a local step after all.
                     let is_sole = this.view.load().is_sole_everywhere();
                     this.finish(if is_sole {
                         this.multi_key().start_step(task, mode, otherwise)
@@ -249,7 +249,7 @@ impl MultiKey<'_> {
                 .coordinator
                 .evaluator
                 .change(&task.call(), command, draft, &mut noted);
-            // An export may have copied some of the step's regions before the step locked them.
+            // Abort if an export is taking its snapshot: it may have copied some regions already, and would get half the step.
             if self.coordinator.feeds.gate().is_closed() {
                 return Err(Fault::Stopped.into());
             }
@@ -280,8 +280,8 @@ impl MultiKey<'_> {
     }
 }
 
-/// Returns whether a task must use the fallback. A command that exceeds memory as one step may fit key by key, and a large `DEL`
-/// must not be refused.
+/// Returns whether a task that failed as one step must be rerun in non-atomic pieces. A command that exceeds memory as one step
+/// may fit key by key, and a large `DEL` must not be refused.
 fn is_no_step(outcome: CommandOutcome, is_command: bool) -> bool {
     outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
         || is_command && outcome == CommandOutcome::NotDone(Obstacle::NoMemory)

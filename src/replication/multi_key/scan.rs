@@ -324,7 +324,7 @@ impl KeyScanner<'_> {
         Ok((keys, next.or_else(next_partition)))
     }
 
-    /// Runs [`KeyScanner::page_here`] on `node`.
+    /// Reads a page of a region's live keys from the replica on `node`: see [`KeyScanner::page_here`].
     pub(in crate::replication) async fn page_at(
         self,
         node: NodeId,
@@ -389,7 +389,7 @@ impl KeyScanner<'_> {
         ))
     }
 
-    /// Keys of a slot, at most `count`.
+    /// Returns at most `count` keys of a hash slot.
     async fn keys_in_slot(
         self,
         db: Db,
@@ -548,7 +548,7 @@ impl KeyScanner<'_> {
         ])
     }
 
-    /// Dots of a key's versions at a node; none if it does not answer.
+    /// Returns the dots of a key's versions on `node`; `None` if it does not respond.
     async fn held_at(self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
         let row = RowKey::head(region.db, key);
         let shown = |dot: Dot| Reply::bulk(dot.to_string());

@@ -6,7 +6,7 @@ use crate::peer::PeerRefusal;
 use crate::replication::repair::sync::CatchUpError;
 use crate::storage::StoreError;
 
-/// The messages are shown to clients.
+/// Why a scan, key count or flush failed. The messages are shown to clients.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum SweepError {
@@ -22,7 +22,7 @@ pub enum SweepError {
     Rival,
     #[error("the transaction that clears the keys has failed")]
     StepFailed,
-    /// A takeover has not ended in time.
+    /// A new coordinator has not resolved its predecessor's writes in time.
     #[error("the outcome of an earlier write is not known yet")]
     Unsettled,
     #[error("{have} of {need} replicas cleared {region} in time")]
@@ -52,7 +52,7 @@ impl SweepError {
         )
     }
 
-    /// Returns whether the node may have failed to read its own rows, so that another owner can do better.
+    /// Returns whether the cause may be damaged data on one node, so that another owner is worth trying.
     pub(super) fn may_be_damage(&self) -> bool {
         matches!(self, SweepError::Fault(_) | SweepError::Refused(_))
     }

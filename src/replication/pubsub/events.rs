@@ -24,7 +24,7 @@ pub(in crate::replication) struct Noted {
     pub(crate) monitored: ScriptLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
     pub(crate) expired: usize,
-    /// The offsets added to the digests of watched keys that were written without being changed.
+    /// The digest corrections that hide this change's no-op writes from `WATCH`, by head row. Kept for rollback.
     pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 

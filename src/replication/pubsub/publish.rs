@@ -3,8 +3,8 @@
 //! Peer connections preserve order, so a publisher's messages arrive in order and at most once. As in Redis, messages are neither
 //! stored nor resent. They are also sent to members considered down, which may still be connected.
 //!
-//! Nodes without subscribers get messages too, so delivery does not depend on the [counts](super::subscriber_counts).
-//! PUBSUB asks all nodes.
+//! Messages also go to nodes without subscribers, so delivery does not depend on the replicated [subscriber
+//! counts](super::subscriber_counts). `PUBSUB` queries all nodes.
 
 use std::sync::Arc;
 

@@ -18,12 +18,12 @@ use crate::commands::node::pubsub::News;
 use crate::env::Env;
 use crate::peer::{CountUpdate, Request, Response, ServerRequest, Topic};
 
-/// The size limit of an update. Longer patterns are not counted on other nodes.
+/// The size limit of a message with subscriber counts. Subscriptions to longer patterns are not counted on other nodes.
 const UPDATE_BYTES: usize = 64 << 10;
 
 type Counts = BTreeMap<Topic, usize>;
 
-/// The counts of this node and of its peers.
+/// The subscriber and monitor counts of this node and of its peers.
 #[derive(Default)]
 pub(crate) struct SubscriberCounts {
     own: Mutex<Own>,
@@ -38,7 +38,7 @@ struct Own {
     series: BTreeMap<NodeId, Series>,
 }
 
-/// The updates for one peer.
+/// The numbered sequence of subscriber count updates that is sent to one peer.
 struct Series {
     id: u64,
     sent: u64,
@@ -47,7 +47,7 @@ struct Series {
 
 #[derive(Default)]
 struct Received {
-    /// Series and number of the next update.
+    /// The series id and sequence number that the peer's next update must have.
     next: (u64, u64),
     counts: Counts,
 }

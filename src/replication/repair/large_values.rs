@@ -16,7 +16,7 @@ use crate::replication::large::Transfers;
 use crate::replication::{Coordinator, CoordinatorCore};
 use crate::storage::DamagedPart;
 
-/// Which large values are read.
+/// Which large values are checked for damage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ValueScope {
     All,
@@ -43,8 +43,8 @@ impl Coordinator {
 }
 
 impl ValueScrubber<'_> {
-    /// Verifies large values as background work, and replaces damaged ones. Returns the parts that no peer could supply, which
-    /// stay registered as damaged.
+    /// Verifies large values as background work, and replaces damaged ones. Returns the damaged items of which no peer had an
+    /// intact copy; they stay registered as damaged.
     pub(crate) async fn check_values(
         self,
         scope: ValueScope,
@@ -72,8 +72,8 @@ impl ValueScrubber<'_> {
                 next = found.next;
             }
         }
-        // Unregister the parts that were repaired, overwritten or deleted. This must come last, since several rows may share a
-        // blob.
+        // Clear the damage records of values that were repaired, overwritten or deleted. This must come last, since several rows
+        // may share a blob.
         met.difference(&left).for_each(|part| damage.forget(part));
         Ok(left)
     }

@@ -141,14 +141,13 @@ impl Syncs {
             .collect()
     }
 
-    /// Prepares commands over whole regions. Where this node has no confirmed authority,
-    /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
-    /// sloppy quorum any reachable replica will do.
+    /// Pulls any acknowledged writes that this node may lack, before a command reads whole regions. Skips regions in which it is
+    /// confirmed as authoritative. With sloppy quorums, the reachable replicas suffice.
     pub(crate) async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         self.catch_up_with_owners(regions).await.map(drop)
     }
 
-    /// Prepares a scan: like [`Syncs::catch_up`], but where too few owners answer, R replicas must, as for any sloppy read.
+    /// Pulls missing writes before a scan ([`Syncs::catch_up`]). If too few owners respond, a sloppy quorum of R replicas must.
     pub(crate) async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         for some in self
             .catch_up_with_owners(regions)
@@ -164,7 +163,7 @@ impl Syncs {
         Ok(())
     }
 
-    /// Returns the sloppy regions for which too few owners have answered.
+    /// Pulls missing writes from the owners. Returns the regions with sloppy quorums for which too few owners responded.
     async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
         let (whole, mut lacking) = self.by_authority(regions);
         let unconfirmed = self.leases.unconfirmed(&whole).await.into_iter();
@@ -224,8 +223,8 @@ impl Syncs {
     /// Prepares a flush. Like [`Syncs::catch_up`], but claims a term first, or the flush would miss writes that another
     /// coordinator acknowledges meanwhile.
     ///
-    /// Returns the term for which each region is caught up, if any. By then the node may hold a later term, for which it has
-    /// pulled nothing.
+    /// Returns, for each region, the term under which this node has all acknowledged writes, if any. This may not be its latest
+    /// term.
     pub(crate) async fn claim_and_catch_up(
         &self,
         regions: &[Region],
@@ -257,8 +256,8 @@ impl Syncs {
         (whole, lacking)
     }
 
-    /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the claimed terms. If too few peers respond, fails
-    /// if any of `regions` is strict, and returns `None` otherwise.
+    /// Calls `claim` to obtain terms for the regions in `lacking`, pulls their rows from peers, and returns the terms. If too few
+    /// peers respond, returns `None`, or an error if any of `regions` uses strict quorums.
     async fn pull_after<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
         &self,
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
@@ -292,8 +291,8 @@ impl Syncs {
         }
     }
 
-    /// Pulls from all replicas. Returns whether enough responded for every partition and for the regions in `asked`, which this
-    /// node may not own. Where a term was claimed, only its grantors count.
+    /// Pulls from all replicas. Returns whether enough responded to supply every acknowledged write of `partitions`, and of the
+    /// extra regions in `asked`. Where this node claimed a term, only the peers that granted it count.
     async fn pull_from_enough(
         &self,
         partitions: &[Partition],
@@ -343,7 +342,7 @@ impl Syncs {
         self.sync_also(peer, partitions, &[], work).await
     }
 
-    /// Like `sync_with`, but includes the regions in `also` even if this node does not own them.
+    /// Pulls differing rows from `peer` for this node's regions of `partitions`, and for those in `also` even if not owned.
     async fn sync_also(
         &self,
         peer: NodeId,
@@ -671,7 +670,7 @@ impl Syncs {
         Ok(merged.ok_or(SyncError::Away)??)
     }
 
-    /// Roots and clock hashes of this node's regions of some partitions.
+    /// Returns the Merkle root and clock hash of each local region of these partitions.
     pub(crate) fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
         let all = partitions.iter().flat_map(|partition| {
             self.core

@@ -8,9 +8,8 @@
 //! measurements include compactions and other nodes' background work, and two nodes that took each
 //! other's load for normal would drive each other's limits up.
 //!
-//! The slice has a floor, so background work always finishes. Unless clients are badly slowed, it
-//! also gets a quarter of the processors regardless of the limit: on an idle machine, commands are
-//! so fast that any load doubles their latency.
+//! The background rate has a minimum, so the work always finishes. Unless clients are badly slowed, it also gets a quarter of the
+//! processors regardless of the latency limit: on an idle machine, commands are so fast that any load doubles their latency.
 //!
 //! The rate changes in proportion to the distance from the latency limit, which converges where AIMD would oscillate. The
 //! baseline is a recent median, because pooled samples would treat an earlier bulk load as normal. Both ends of a sync throttle
@@ -39,12 +38,12 @@ const MOST: u64 = 1 << 30;
 /// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
 /// it.
 const CATCH_UP: u64 = 16 << 20;
-/// How far catch-up may borrow from the budget of repairs, so that those still make progress.
+/// The longest that a coordinator's catch-up may delay background repairs by using up their shared rate limit.
 const AHEAD: Duration = Duration::from_secs(1);
 /// The largest burst, as time at the current rate.
 const BURST: Duration = Duration::from_millis(20);
-/// The size of a page of rows is the rate divided by this, clamped to `PAGE`. Large pages block commands while they are merged;
-/// small ones waste time on messages.
+/// A batch of synced rows holds the bytes-per-second rate divided by this, within the bounds in `PAGE`. Large batches block
+/// commands while they are merged; small ones waste time on messages.
 const PAGES_PER_S: u64 = 64;
 const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 
@@ -52,19 +51,19 @@ const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 const SAMPLE: f32 = 300.0;
 /// The minimum number of samples for a latency estimate.
 const TOO_FEW: f32 = 10.0;
-/// The largest fraction of their weight that old samples keep per interval.
+/// The decay factor of latency samples: they keep at most this fraction of their weight per throttle interval.
 const KEEP: f32 = 0.9;
 const PERCENTILE: f32 = 0.99;
 
-/// A measurement of the baseline ends after this many samples, or this many intervals.
+/// A measurement of the baseline latency ends after `MEASURE` samples or `MEASURE_INTERVALS` intervals.
 const MEASURE: f32 = 150.0;
 const MEASURE_INTERVALS: u32 = 25;
-/// The baseline is the median of this many measurements.
+/// The baseline (client latency without background work) is the median of this many measurements.
 const MEASUREMENTS: usize = 11;
 
-/// The latency limit, as a multiple of the baseline.
+/// The limit on client latency, as a multiple of the latency without background work.
 const LIMIT: u32 = 2;
-/// The minimum for a derived latency limit. Clients do not notice shorter delays.
+/// The lowest latency limit that the throttle chooses automatically. Clients do not notice shorter delays.
 const LEAST_LIMIT: Duration = Duration::from_millis(1);
 /// The controller aims for a latency this fraction below the limit.
 const MARGIN: f64 = 0.3;
@@ -78,15 +77,16 @@ const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
 /// Seconds of work over which a processor's throughput is estimated.
 const PACED: f64 = 1.0;
 
-/// The largest factor by which one measurement raises the baseline: when idle, and during a measurement pause.
+/// The largest factor by which one measurement raises the baseline latency: with background work absent, and merely paused.
 const RISE: (f64, f64) = (1.05, 1.02);
 
 /// The number of intervals without background work before latencies count toward the baseline.
 const SETTLE: u32 = 1;
-/// The intervals of work between pauses to measure the baseline, initially and later. `LISTEN` is the length of a pause.
+/// How many intervals background work runs between pauses that measure the baseline latency: initially, and later. `LISTEN` is
+/// the number of intervals in a pause.
 const WORK: (u32, u32) = (5, 25);
 const LISTEN: u32 = SETTLE + 2;
-/// After this many measurement pauses, the longer period in `WORK` applies.
+/// After this many pauses to measure the baseline latency, background work is paused less often.
 const BEGINNER: u32 = 6;
 /// The number of idle intervals after which the rate falls back to [`START`].
 const STALE: u32 = 25;
@@ -113,7 +113,6 @@ impl Work {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
-    /// Whether throttling is enabled.
     pub throttle: bool,
     /// The limit for the clients' p99 latency; `None` derives it from the baseline.
     pub limit: Option<Duration>,
@@ -200,10 +199,10 @@ pub(crate) struct Controller {
     calm: Calm,
     /// The number of consecutive intervals without background work.
     quiet: u32,
-    /// The intervals of work since the last measurement pause. `listen` counts those left in the current pause.
+    /// The intervals since background work last paused to measure latency. `listen` counts those left in the current pause.
     worked: u32,
     listen: u32,
-    /// The number of measurement pauses since the work began.
+    /// How often the current background work has paused to measure the baseline latency.
     listened: u32,
     pace: Pace,
 }
@@ -223,7 +222,7 @@ impl Pace {
         }
     }
 
-    /// Returns 0 if work takes no time, as in a simulation.
+    /// Returns the throughput on one processor; 0 if work takes no time, as in a simulation.
     fn bytes_per_s(&self) -> f64 {
         if self.seconds > 0.0 {
             self.bytes / self.seconds
@@ -355,7 +354,7 @@ impl Controller {
         self.listen > 0
     }
 
-    /// Returns the number of intervals between measurement pauses.
+    /// Returns how many intervals background work runs before it pauses to measure the baseline latency.
     fn work_intervals(&self) -> u32 {
         if self.listened < BEGINNER {
             WORK.0
@@ -431,7 +430,6 @@ impl Controller {
         self.rules.limit.or_else(derived)
     }
 
-    /// Returns the current rate limit.
     pub(crate) fn slice(&self) -> Slice {
         let bytes_per_s = match self.reason {
             ThrottleReason::Unlimited => u64::MAX,
@@ -457,7 +455,7 @@ pub struct Throttle {
     foreground: Lanes<Latencies>,
     state: Mutex<State>,
     turns: [tokio::sync::Mutex<()>; 2],
-    /// Held by the repair that is using a processor.
+    /// Lets only one background repair use the CPU at a time.
     permit: tokio::sync::Mutex<()>,
     /// Whether background work requested any bytes in this interval.
     wanted: AtomicBool,
@@ -469,7 +467,7 @@ struct State {
     controller: Controller,
     /// The token balance in bytes; negative when overdrawn.
     balance: f64,
-    /// The balance of the minimum rate that catch-up is guaranteed.
+    /// The token balance, in bytes, of a separate bucket that guarantees catch-up its minimum rate.
     catch_up: f64,
     at: Instant,
     used: u64,
@@ -540,8 +538,8 @@ impl Throttle {
         }
     }
 
-    /// Returns the permit to hold while a page is read, compared or merged. Repairs take it one at a time, because a byte rate
-    /// cannot limit the CPU of pages that are already running.
+    /// Returns the permit to hold while a batch of rows is read, compared or merged. Repairs take it one at a time, because a
+    /// byte rate cannot limit the CPU use of batches that have already started.
     pub(crate) async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
             Work::Repair => Some(self.permit.lock().await),

@@ -13,7 +13,7 @@ struct Machine {
     calm: Duration,
     /// The background rate, in bytes per second, that doubles the latency.
     bears: u64,
-    /// Commands in an interval.
+    /// The number of client commands per throttle interval.
     commands: u64,
     controller: Controller,
     rng: Rng,

@@ -171,7 +171,7 @@ fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
     }
 }
 
-/// A function of another library that has the name of one in `library`.
+/// Returns a function of another library whose name collides with a function in `library`.
 fn name_taken<'k>(known: &'k Known, library: &Library) -> Option<&'k Function> {
     let others = known.values().filter(|other| other.name != library.name);
     others.flat_map(|other| &other.functions).find(|other| {

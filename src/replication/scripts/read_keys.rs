@@ -39,7 +39,8 @@ impl ReadKeys {
     }
 }
 
-/// Remembers the keys in the result of a script that [lists them](super::script::list_reads), and returns the client's reply.
+/// Splits a script's result into its reply and [the keys that it read](super::script::list_reads). Tracks those keys for the
+/// client's cache, and returns the reply.
 pub fn detach(result: Reply, table: &TrackingTable, client: u64) -> Reply {
     // A non-array result is an error, and has no keys attached.
     let Reply::Array(mut parts) = result else {

@@ -34,7 +34,6 @@ const TOO_LONG: &str = "Script ended: it ran for longer than script-timeout-ms."
 const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
 
-/// A running script.
 pub(crate) struct Running {
     began: Instant,
     /// The script's SHA-1, or the function's name.
@@ -47,7 +46,7 @@ pub(crate) struct Running {
     wrote: AtomicBool,
     killed: AtomicBool,
     slow: AtomicBool,
-    /// When the thread's other tasks are next handed off, in milliseconds since the script began.
+    /// When to next move other async tasks off the script's thread, in milliseconds since the script began.
     aside: AtomicU64,
     /// Reports progress, so that other nodes extend their timeouts for the script and the commands queued behind it.
     in_progress: Mutex<Option<ProgressGuard>>,
@@ -120,8 +119,8 @@ impl Running {
             if let Some(progress) = self.all.progress.get()
                 && progress.is_worth_reporting(self.duration())
             {
-                // A script that spans coordinators locks no local region. Report progress in an arbitrary one, which is enough
-                // for waiting steps.
+                // Progress is reported per region, but a script that spans coordinators locks none here. Use an arbitrary region,
+                // since progress in any region extends the timeouts of waiting steps.
                 let any = Region {
                     db: Db(0),
                     partition: Partition(0),
@@ -143,7 +142,6 @@ impl Running {
         }
     }
 
-    /// Returns the `BUSY` error text.
     fn busy(&self) -> String {
         let kind = if self.is_function {
             "FUNCTION"
@@ -221,7 +219,7 @@ impl Runnings {
         self.holding_one_of(|held| held == region)
     }
 
-    /// Returns the slow script that holds a region of which `is_wanted` is true.
+    /// Returns a slow script that holds a region matching `is_wanted`.
     pub(crate) fn holding_one_of(
         &self,
         is_wanted: impl Fn(Region) -> bool,

@@ -130,7 +130,6 @@ impl Scripts {
         program
     }
 
-    /// Limits the script cache to `bytes`.
     pub(in crate::replication) fn keep_at_most(&self, bytes: usize) {
         self.known.lock().set_capacity(KNOWN.min(bytes as u64));
     }
@@ -150,7 +149,7 @@ impl Scripts {
     }
 }
 
-/// An overseer that never stops a script.
+/// A script watchdog that never stops the script.
 struct Unwatched;
 
 impl Overseer for Unwatched {
@@ -159,7 +158,7 @@ impl Overseer for Unwatched {
     }
 }
 
-/// Builds the `.EVAL` task for a script. The task is routed by the key `place`.
+/// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `place`.
 pub fn task(
     db: Db,
     quorum: Quorum,
@@ -199,7 +198,8 @@ pub fn task(
     )
 }
 
-/// Makes a script [return the keys that it reads](super::read_keys), by capitalizing the first letter of its `rights` argument.
+/// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the `r` or `w`
+/// access flag in its arguments.
 pub fn list_reads(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some((first, function)) = rights.split_first()
@@ -256,7 +256,7 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
     )
 }
 
-/// Runs a script over a draft. The `rights` argument of `.EVAL` is `r` or `w`, followed by the function name, if any.
+/// Runs a script over a draft. Argument 2 of `.EVAL` is `r` (read-only) or `w`, followed by the function name, if any.
 pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Around) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = code_and_caller(call);
@@ -503,7 +503,7 @@ impl ScriptCatalog<'_> {
         Reply::ok().into()
     }
 
-    /// Sends a notice to all live peers, and returns their results.
+    /// Sends a request to find, forget or kill scripts to all live peers, and returns their results.
     async fn notice(self, notice: Notice) -> Vec<Finished> {
         let answers = self
             .coordinator
@@ -532,7 +532,7 @@ fn is_idle(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
-/// Fails a task with the outcome that [`wants_more`] detects.
+/// Fails a task without effect, reporting that it needs keys of other regions: see [`wants_more`].
 pub fn needs_more(_: Task) -> Started {
     Started::Done(CommandError::from(Obstacle::OtherRegion).into())
 }

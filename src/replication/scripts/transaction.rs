@@ -261,7 +261,7 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// Returns the fingerprint of a watched key, with its digest corrected by `digest_offset`; empty if the key is absent.
+/// Returns the fingerprint that `WATCH` compares; empty if the key is absent. `digest_offset` cancels out no-op writes.
 pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();

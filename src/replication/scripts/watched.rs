@@ -18,16 +18,16 @@ use crate::model::{Became, Draft, RowKey, View};
 use crate::replica::Replica;
 use crate::resp::Reply;
 
-/// The maximum number of watched keys with a digest correction.
+/// The maximum number of keys for which no-op writes are hidden from `WATCH`.
 const KEPT: usize = 10_000;
-/// How long after the last `WATCH` writes maintain the digest corrections.
+/// How long after the last `WATCH` no-op writes to watched keys are kept from counting as changes.
 const LATELY_MS: u64 = 60_000;
 
 /// Corrections to the digests of watched keys, for writes that changed nothing.
 pub(in crate::replication) struct Watched {
-    /// Until when writes maintain the corrections, in Unix milliseconds.
+    /// Until when no-op writes are hidden from `WATCH`, in Unix milliseconds.
     until_ms: AtomicU64,
-    /// Keyed by head row.
+    /// For each watched key's head row, the value to XOR into its digest to cancel out no-op writes.
     digest_offset: Mutex<Cache<Bytes, u128>>,
 }
 
@@ -41,7 +41,7 @@ impl Default for Watched {
 }
 
 impl Watched {
-    /// Returns the correction to a key's digest in its WATCH fingerprint.
+    /// Returns the value to XOR into a key's digest so that `WATCH` ignores no-op writes.
     pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
         self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }

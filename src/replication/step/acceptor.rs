@@ -151,8 +151,8 @@ fn acknowledge(
     })
 }
 
-/// Serves a takeover: grants the terms, then reads intents, then row digests. This order misses no write, since an intent is
-/// removed only after it is applied.
+/// Answers a new coordinator: grants its terms, then reads the local intents, then the row digests. This order misses no write,
+/// since an intent is removed only after it is applied.
 async fn gather(
     coordinator: &Coordinator,
     from: NodeId,
@@ -257,7 +257,7 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let overtaken: BTreeSet<_> = overtaken.collect();
     if !overtaken.is_empty() {
         delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // If no rows remain, `first` would be added to the clock as a seen dot.
+        // Clear the delta's first dot, or a delta left without rows would still mark that dot as seen.
         delta.first = None;
     }
 }

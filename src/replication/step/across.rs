@@ -40,7 +40,7 @@ use crate::replication::trace::{self, Step, Trace};
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished, Started, Task};
 
-/// A step takes about this many times the bytes of its rows: for its draft, its deltas and its intents.
+/// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
 
 /// Lower bounds on how often the most frequent scripts have run across coordinators (a Misra-Gries summary).
@@ -159,7 +159,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     }
 }
 
-/// Makes one try at a step on the keys of `heads`, with a runner that already holds its locks.
+/// Runs a step once, without retrying, on keys that `runner` has already locked. `heads` are their head rows.
 pub(super) async fn run_locked(
     coordinator: &Arc<Coordinator>,
     runner: Runner<'_>,
@@ -241,8 +241,8 @@ impl Run<'_> {
                     self.plan.heads.len(),
                 );
                 self.read(missing, false).await?;
-                // Reserve dots again only after locking a new key. Some row keys contain dots, so new dots could cause new
-                // missing rows.
+                // Keep the reserved dots unless a new key was locked. Some row keys contain dots, so with other dots the next
+                // evaluation could again need rows that have not been fetched.
                 if self.plan.heads.len() > keys {
                     coordinator.evaluator.check_time(self.task)?;
                     reserved.clear();

@@ -32,7 +32,7 @@ use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, Finished, Need};
 
-/// The open ballots, keyed by their first part: the parts that this node is proposing, and whether a majority has stored them.
+/// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
 pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
 
@@ -53,7 +53,7 @@ impl Ballots {
         self.0.lock().remove(first);
     }
 
-    /// Returns whether a majority has stored a part; `None` if no open ballot contains it.
+    /// Returns whether a majority has stored a part; `None` if this node is not currently replicating it.
     pub(crate) fn is_chosen(&self, part: &Part) -> Option<bool> {
         let open = self.0.lock();
         open.values()
@@ -81,18 +81,18 @@ pub(super) struct Ballot {
     began: Instant,
     /// The number of commands in the step.
     commands: usize,
-    /// The tracking client that sent all the step's commands, if there is one.
+    /// The client that sent all the step's commands, if it uses `CLIENT TRACKING`. Needed for `NOLOOP`.
     pub(crate) writer: Option<WriterId>,
 }
 
 /// An intent that is being replicated to the owners.
 struct Proposal {
     intent: Arc<Intent>,
-    /// Empty until decoded from the intent.
+    /// The intent's deltas; empty until they are decoded.
     deltas: Vec<Delta>,
-    /// Holding the view also delays ownership changes.
+    /// The cluster view when replication began. Ownership changes wait until it is dropped.
     view: Arc<ClusterView>,
-    /// One region for each set of owners. There are several only if the runner has another layout.
+    /// One representative region per owner set in the intent. There are several only if it was built under a different layout.
     regions: SmallVec<[Region; 1]>,
     answers: FuturesUnordered<BoxFuture<'static, (NodeId, StepResponse)>>,
     asked: Nodes,
@@ -285,7 +285,7 @@ impl Ballot {
         Ok(copies.into_iter().next().unwrap_or_default())
     }
 
-    /// Gives up the terms of the step's regions, so that the next command triggers a takeover.
+    /// Gives up the terms of the step's regions, so that the next command claims a new term and resolves the step.
     fn resign(&self) {
         for part in self.proposals.iter().flat_map(|it| it.intent.parts()) {
             self.coordinator.steps.fences.resign(part.region, part.term);
@@ -295,7 +295,7 @@ impl Ballot {
 
 impl Drop for Ballot {
     fn drop(&mut self) {
-        // Resign before removing the ballot: while the term is held, a part without a ballot is reported as rejected.
+        // Give up the term before unregistering the step: while the term is held, an unregistered part is reported as rejected.
         if self.is_undecided {
             self.resign();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
@@ -403,7 +403,7 @@ impl Proposal {
         )
     }
 
-    /// Sends the outcome to the owners that were asked. One that still fetches a large intent gets it later.
+    /// Sends the step's outcome to the owners that were sent its intent, except those still fetching a large intent.
     fn announce(&self, coordinator: &Arc<Coordinator>, committed: bool) {
         let id = self.intent.id;
         for peer in &self.asked {

@@ -1,5 +1,5 @@
-//! Sending the requests of steps. A request to this node itself is answered without a message, and the large pieces of
-//! intents are [lent](crate::replication::large).
+//! Sends the peer requests of steps. A request to this node itself is handled without a message, and peers [fetch large intent
+//! data separately](crate::replication::large).
 
 use std::future::ready;
 use std::sync::Arc;

@@ -36,7 +36,7 @@ use crate::replication::write::check_quorum;
 use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::ring::Token;
 
-/// Bounds stack use, because each reroute is polled from within the previous one.
+/// How often a command may be routed again. This bounds stack use, since each retry's future nests in the previous one.
 const MAX_REROUTES: u32 = 32;
 
 pub(crate) const LOCKED: &str = "another command keeps these keys locked";
@@ -100,7 +100,7 @@ pub(crate) fn is_weak(
     }
 }
 
-/// Returns whether a read or write may proceed unfenced when no majority of the region's owners is available.
+/// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
 pub(super) fn may_go_unfenced(
     coordinator: &Coordinator,
     region: Region,
@@ -248,7 +248,8 @@ fn start_locked(
     }
 }
 
-/// Reads at a quorum. Peers answer from their rows and not from their intents, so without leases they confirm the term afterwards.
+/// Reads at a quorum. Peers' responses omit intents that are not applied yet, so without leases the owners must then confirm that
+/// this node's term is still the latest.
 fn read_confirmed(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
@@ -352,7 +353,6 @@ pub(crate) async fn lock(
         .ok()
 }
 
-/// Queues a lock request.
 pub(super) fn queue(
     coordinator: &Arc<Coordinator>,
     keys: KeyIds,
@@ -430,7 +430,7 @@ fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
             .is_empty()
 }
 
-/// Routes a task again that has had no effect. With a `turn`, first waits for earlier pipelined writes to its keys.
+/// Routes a task again after a try that had no effect. If `turn` is given, first waits for earlier pipelined writes to its keys.
 pub(super) fn reroute(
     coordinator: &Arc<Coordinator>,
     mut task: Task,
@@ -471,7 +471,7 @@ pub(crate) fn has_to_follow(
     let joins_queue = || {
         view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
     };
-    // Check the locks first, since a write registers as rerouted before it releases its lock.
+    // Check the locks before the rerouted writes: a write joins those before it unlocks, so this order cannot miss it.
     Rerouted::concerns(task)
         && (steps.rerouted.followed.load(Ordering::SeqCst) > 0
             && !joins_queue()
@@ -532,7 +532,7 @@ impl Rerouted {
         task.hops == 0 && !task.step.as_ref().is_some_and(|it| it.has_turn)
     }
 
-    /// Returns whether any `Turn` exists; each holds a reference to the table.
+    /// Returns whether any rerouted command is still queued or running.
     pub(crate) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.last) > 1
     }

@@ -53,7 +53,7 @@ pub(crate) async fn clear(
     }
 }
 
-/// Returns whether a step clears the region: W is a majority, and stand-ins are not needed.
+/// Returns whether the region can be flushed atomically in a step: W is a majority, and no stand-ins are needed.
 fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
     let need = coordinator.quorums.write_all(region.db, owners);
@@ -63,7 +63,7 @@ fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> b
         && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
 }
 
-/// Locks all keys at the coordinators of these regions. Afterwards `runner` lists the regions that were ever written.
+/// Locks all keys at the coordinators of these regions, and records in `runner` which regions have ever been written.
 pub(super) async fn lock_all(
     coordinator: &Coordinator,
     runner: &mut Runner<'_>,

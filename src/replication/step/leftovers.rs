@@ -65,8 +65,8 @@ fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> b
     }) || locks.is_busy(|| keys)
 }
 
-/// Returns whether a step is still running, or a selected region has an intent whose keys are not yet locked. Clears
-/// `may_have_leftovers` if no open step remains.
+/// Returns whether commands must wait for an unfinished step: one that holds locks, or one with an intent in a selected region
+/// whose keys are not yet locked. If no unfinished step remains, turns off further checks.
 fn concern(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -76,7 +76,7 @@ fn concern(
     // Check the locks first, since a step stores its intent or is rerouted before it releases them.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
     let mut intents = coordinator.replica.intents().all();
-    // Only a single node waits for intents. In a cluster, unfenced writes merge with the intents of other coordinators.
+    // Wait for intents only in a one-node cluster. In a larger one, writes merge with other coordinators' intents.
     intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
     if !has_locks && intents.is_empty() && !steps.rerouted.is_in_use() {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);

@@ -22,10 +22,8 @@ use crate::model::KeySet;
 use crate::model::intent::{KeyId, Part};
 use crate::ring::partition::Partitions;
 
-/// The keys of a command.
 pub type KeyIds = SmallVec<[KeyId; 2]>;
 
-/// The lock mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// Excludes writers of the keys.
@@ -57,22 +55,22 @@ struct Table {
     everything: (usize, bool),
     /// The last sequence number assigned to a guard or to a pass over the queue.
     last: u64,
-    /// The number of [`Waiter::Turn`] lock requests granted so far.
+    /// How many queued lock requests have been granted so far, excluding the commands of rounds.
     turns: u64,
     has_dispatcher: bool,
 }
 
 #[derive(Default)]
 struct Entry {
-    /// The number of the exclusive guard, or 0.
+    /// The id of the guard that holds the key exclusively, or 0.
     owner: u64,
     readers: u32,
     waiters: u32,
-    /// The last pass in which a waiter for this key was left waiting.
+    /// The last scan of the lock queue that left a request for this key waiting. Later requests must not overtake it.
     blocked_in: u64,
 }
 
-/// A cheap hasher, sufficient because tokens are already hashes.
+/// A cheap hasher, sufficient because key ids already contain a hash of the key.
 #[derive(Default)]
 struct TokenHasher(u64);
 
@@ -88,7 +86,7 @@ pub(super) struct Pass {
     pub(crate) rounds: Vec<Round>,
     pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub(crate) expelled: Vec<Job>,
-    /// Whether waiters remain. If not, the dispatcher exits, and the next waiter starts a new one.
+    /// Whether waiters remain. If not, the task that grants locks exits, and the next waiter starts a new one.
     pub(crate) goes_on: bool,
 }
 
@@ -151,7 +149,7 @@ impl Locks {
         })
     }
 
-    /// Queues a waiter, last or `first`. Returns whether the caller has to start a dispatcher.
+    /// Queues a lock request, at the front if `first` is set. Returns whether the caller must start the task that grants locks.
     pub(crate) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
         let has_dispatcher = self.with(|table| {
             let (keys, mode) = waiter.wants();
@@ -250,13 +248,13 @@ impl Locks {
         }
     }
 
-    /// Resolves when a waiter may be able to get its locks. Only the dispatcher may wait for this.
+    /// Resolves when a waiter may be able to get its locks. Only the task that grants locks may await this.
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// Waits while `is_blocked` holds, and returns false once `gives_up` does. The end of an undecided intent wakes the caller.
-    /// The timer covers `gives_up` and the end of ordinary steps, where a notification would slow down every write.
+    /// Waits while `is_blocked` is true; returns false once `gives_up` is true. Checks both whenever an undecided intent is
+    /// resolved, and otherwise polls, because a notification at the end of each step would slow down every write.
     pub(super) async fn wait_while(
         &self,
         is_blocked: impl Fn() -> bool,
@@ -339,8 +337,8 @@ impl Table {
         pass: &mut Pass,
     ) -> Option<Waiter> {
         let (keys, mode) = waiter.wants();
-        // A job may join a round that holds some of its keys, if only one round does and it has not started. Such rounds were
-        // created in this pass, so their numbers exceed `number`.
+        // A command may join the round that holds some of its keys, if only one round does and it has not started. A round has
+        // not started if this scan of the queue created it, that is, if its id exceeds the scan's `number`.
         let mut holder = None;
         let may_go = self.admits(keys, mode, |entry| {
             entry.blocked_in != number

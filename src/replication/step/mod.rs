@@ -24,8 +24,8 @@
 //! | [`leftovers`] | waits for open steps after steps are disabled |
 //! | [`calls`] | sends the peer requests of steps |
 //!
-//! Single commands of one region with a weak quorum or through stand-ins, and clusters with a node of 0.2.0, take the
-//! unfenced [write path](super::write) instead.
+//! The [unfenced write path](super::write), which uses no intents, handles single-region commands whose quorum is below a
+//! majority or needs stand-ins, and all writes while a 0.2.0 node is a member.
 
 pub(crate) mod acceptor;
 mod across;
@@ -64,7 +64,7 @@ pub(crate) struct StepTables {
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::Running,
-    /// Starts at a random value, so that ids do not collide across nodes or restarts.
+    /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
     known_scripts: round::KnownScripts,
     spanning_scripts: across::SpanningScripts,
@@ -117,7 +117,7 @@ impl StepTables {
         self.spanning_scripts.busiest()
     }
 
-    /// Resolves when a takeover has found intents.
+    /// Waits until this node, as a new coordinator, has found intents from earlier terms.
     pub(crate) async fn until_awaited(&self) {
         self.fences.until_intents_found().await;
     }
@@ -129,7 +129,7 @@ pub(crate) fn forget(
     intent: &Intent,
     committed: bool,
 ) -> Result<(), Fault> {
-    // Save the replies before removing the intent. A concurrent `Recall` request reads the intents first, and must not miss both.
+    // Save the replies before removing the intent: a concurrent lookup of a lost reply checks intents first, then saved replies.
     if committed {
         coordinator.steps.replies.keep(intent);
     }
@@ -143,12 +143,12 @@ pub(crate) fn forget(
 pub struct StepState {
     /// The options that are forwarded with the task.
     pub options: StepOptions,
-    /// Fixed when the task is first rerouted.
+    /// The deadline for all retries, set when the task is first rerouted.
     deadline: Option<Instant>,
     reroutes: u32,
-    /// Whether the task uses a key in a region that this node has not fenced.
+    /// Whether the task uses a key in a region that this node has not taken over as coordinator.
     spans: bool,
-    /// Whether the task is already ordered among the [rerouted](entry::Rerouted) commands.
+    /// Whether the task already has a position in the queue that keeps [rerouted](entry::Rerouted) commands in pipeline order.
     has_turn: bool,
 }
 

@@ -1,7 +1,8 @@
 //! A participant in a two-phase commit that a [runner](super::runner) drives. It locks and reads its keys, issues their dots, and
 //! replicates their intents. One task per step handles the runner's actions in order.
 //!
-//! If the runner is gone, a participant that has not prepared releases its locks, and one that has finds the outcome itself.
+//! If the node that drives the commit fails, an unprepared participant releases its locks, and a prepared one determines the
+//! outcome itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::replication::vetted::Vetted;
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
-/// The runner's node, and the id that it assigned to the step.
+/// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
 
 type ActionRequest = (Action, oneshot::Sender<StepResponse>);
@@ -43,10 +44,10 @@ pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<Acti
 
 struct Participant {
     coordinator: Arc<Coordinator>,
-    /// Declared before `guard`, so that an undecided ballot gives up its terms before the locks are released.
+    /// Declared before `guard` for drop order: a step with an unknown outcome must give up its terms before its locks.
     ballot: Option<Ballot>,
     guard: Option<Guard>,
-    /// The pending lock request, which keeps its queue position between the runner's requests.
+    /// The pending lock request. It is kept so that the step does not lose its queue position when it asks again.
     place: Option<oneshot::Receiver<Guard>>,
     mode: Mode,
     quorum: Quorum,
@@ -61,7 +62,7 @@ struct Participant {
 }
 
 impl Participants {
-    /// Passes an action to the task of its step. The runner waits for each answer, which bounds the channel.
+    /// Passes a two-phase commit request to its step's task. The sender awaits each response, which bounds the channel.
     pub(super) fn act(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -222,8 +223,8 @@ impl Participant {
                 .get_or_insert_with(|| entry::queue(coordinator, keys.clone(), self.mode));
             match timeout_at(deadline, place).await {
                 Ok(granted) => self.guard = granted.ok(),
-                // Keep waiting only while the queue makes progress. The step may hold locks on other nodes, so it must not wait
-                // for an undecidable intent.
+                // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
+                // behind an intent whose outcome cannot be determined.
                 Err(_)
                     if locks.turns() > turns && !self.has_doubts()
                         || OutOfReach::find(coordinator)
@@ -243,8 +244,8 @@ impl Participant {
             .any(|region| self.coordinator.steps.locks.has_doubts_in(*region))
     }
 
-    /// Releases the locks. If a part stored on stand-ins has not been applied here, it may still arrive and extend a counter
-    /// share, so that region's shares are closed. See rule 3 (counters).
+    /// Releases the locks. A part stored on stand-ins but not yet applied here may still update this node's counter entries, so
+    /// later increments in its region must start new entries. See rule 3 (counters).
     fn unlock(&mut self) {
         let replica = &self.coordinator.replica;
         for part in self
@@ -368,7 +369,7 @@ impl Participant {
         Ok(self.response(&regions, found)?)
     }
 
-    /// Asks other replicas about the keys of queries in regions that have no majority.
+    /// Merges other replicas' versions of the queried keys, in regions where no majority of owners is reachable.
     fn merge_sloppy(
         &self,
         queries: &[Query],
@@ -412,8 +413,8 @@ impl Participant {
         })
     }
 
-    /// Reserves dots in the regions that the step writes. All locks are held at this point, so regions that were only read need
-    /// just their term confirmed, and no part.
+    /// Reserves dots in the regions that the step writes. For regions that it only read, confirming this node's term is enough,
+    /// because all locks are already held.
     async fn reserve(
         &mut self,
         counts: BTreeMap<Region, u64>,
@@ -499,7 +500,7 @@ impl Participant {
     }
 }
 
-/// Waits for the runner's next action. Returns `None` if the runner stops confirming that the step is running.
+/// Waits for the next request from the node that drives the step. Returns `None` if that node stops confirming the step.
 async fn next_request(
     coordinator: &Arc<Coordinator>,
     (runner, step): StepId,

@@ -29,16 +29,17 @@ use crate::replica::Replica;
 /// A collection of up to this many rows is sent together with its head row.
 const SMALL: usize = 32;
 
-/// The minimum byte budget of a query.
+/// The lower bound on the size limit of a row fetch from another coordinator.
 const LEAST_BYTES: usize = 64 << 10;
 
-/// How many reads an evaluation may make after its first missing row. Each argument and fetched row adds to this allowance.
+/// How many more reads a command may make after it hits an unfetched row, to discover other rows to fetch. Each argument and
+/// fetched row raises this limit.
 const GUESSES: usize = 256;
 
 /// The cost of a round trip, expressed in fetched rows.
 const ROUND_TRIP: usize = 32;
 
-/// After this many evaluations, a missing row in one collection also prefetches the step's other collections.
+/// After a step has been evaluated this often, an unfetched row of one collection also prefetches its other collections.
 const MANY_EVALUATIONS: usize = 6;
 
 /// The rows fetched so far for a step's keys, all of which are locked.
@@ -156,7 +157,7 @@ impl RemoteRows {
             .filter(|end| *end > row)
     }
 
-    /// Returns the rank index of the rows with the same key and tag as `row`, if all have been fetched.
+    /// Returns an index by rank over the collection that contains `row`, if all its rows have been fetched.
     fn order_of(&mut self, row: &Bytes) -> Option<&RankedRows> {
         let (first, end) = RowKey::kin_of(row)?;
         self.known_until(&first).filter(|until| **until >= end)?;
@@ -274,7 +275,7 @@ impl RemoteRows {
     }
 }
 
-/// Returns the range of all rows with the key and tag of `from`.
+/// Returns the row range of the whole collection that contains `from`, or `from..to` if there is none.
 fn kin_or_all(from: &Bytes, to: &Bytes) -> Range<Bytes> {
     RowKey::kin_of(from).map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
 }
@@ -372,7 +373,8 @@ impl RowSource for RemoteRows {
             .unwrap_or_default()
     }
 
-    /// An unknown region needs no valid context: the read that follows finds its row missing, and the draft is discarded.
+    /// Returns the state that a draft needs to write to `region`. A region that has not been fetched gets placeholder values,
+    /// since the draft will miss a row there and be discarded.
     fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
         let dots = self
             .regions

@@ -119,7 +119,7 @@ pub(super) fn other_term(term: Option<Term>) -> Finished {
     }
 }
 
-/// Answers [`StepRequest::Recall`].
+/// Reports what this node knows of a forwarded write whose response was lost ([`StepRequest::Recall`]).
 pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepResponse {
     let intents = coordinator.replica.intents().all().into_iter();
     let open = intents
@@ -140,7 +140,7 @@ pub(crate) async fn forward(
     task: &mut Task,
 ) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
-    // Keep the coordinator's term here too, in case the local store fails to record it.
+    // Remember the coordinator's term in a variable too, in case the local store fails to record it.
     let mut learned = Term::NONE;
     let mut deadline = None;
     for tried in 0u32.. {
@@ -238,7 +238,7 @@ fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
     view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
 }
 
-/// Returns whether a write may be acknowledged without knowing which nodes have it.
+/// Returns whether a commit alone is enough to acknowledge a write: W is at most a majority, and `REPORT` is not set.
 fn promises_only_its_commit(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -258,8 +258,8 @@ async fn outlast(coordinator: &Coordinator, task: &Task, sent: Instant) {
     sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + STEP_POLL).await;
 }
 
-/// Adopts the term in an [`other_term`] refusal if it is later, and otherwise makes the coordinator claim a new one. Returns the
-/// term for the next attempt.
+/// Handles a write refused for naming the [wrong term](other_term). Adopts the coordinator's term if it is later, and otherwise
+/// makes the coordinator claim a new one. Returns the term for the next attempt.
 async fn agree_on_term(
     coordinator: &Arc<Coordinator>,
     region: Region,

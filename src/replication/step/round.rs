@@ -47,7 +47,7 @@ pub(super) struct Job {
     home: Region,
     /// The command's declared keys, plus those discovered during evaluation.
     pub keys: KeyIds,
-    /// Only jobs of the same class share a round. `None` if the job must run alone.
+    /// Commands may share a round only if these values are equal. `None` if the command must run alone.
     class: Option<(Db, Partition, Quorum, bool)>,
     has_script: bool,
     /// Whether the command reads stored dots or digests, which a draft does not keep up to date.
@@ -109,9 +109,9 @@ struct Evaluated {
 
 /// Why a draft was dropped.
 enum Dropped {
-    /// The job at this position failed in a way that cannot be undone.
+    /// The round's command at this index failed, and its changes cannot be removed from the shared draft.
     Job(usize, CommandError),
-    /// A key is locked by another step, or its region is not fenced here.
+    /// A key is locked by another step, or this node has not taken over its region as coordinator.
     Contended,
     Fault(Fault),
 }
@@ -177,7 +177,7 @@ pub(super) fn submit(
     }
 }
 
-/// Queues a waiter, last or `first`.
+/// Queues a lock request, at the front if `first` is set.
 pub(super) fn enqueue(coordinator: &Arc<Coordinator>, waiter: Waiter, first: bool) {
     if coordinator.steps.locks.enqueue(waiter, first) {
         coordinator
@@ -221,7 +221,7 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
             Trace::within(trace, round.run(coordinator.clone()))
         });
-        // A dispatcher that is done runs the last round itself, which saves waking a thread.
+        // If this task is about to exit, it runs the last round itself, which saves waking a thread.
         let own = (!pass.goes_on).then(|| rounds.next_back());
         rounds.for_each(|round| coordinator.env.spawn(round));
         match own {
@@ -264,7 +264,7 @@ pub(super) fn read_at_once(
         },
         now: &|| coordinator.env.now_ms(),
     };
-    // Checked while the regions are held: a step keeps its locks until all its deltas are applied.
+    // Check the key locks with the regions locked. A step unlocks only after applying all deltas, so none is seen half-applied.
     let answer = coordinator.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| read(&task.call(), rows))
@@ -347,7 +347,6 @@ impl Job {
             .is_none_or(|attempt| attempt.term == term)
     }
 
-    /// Runs the job over a round's draft: see [`perform`].
     fn perform(
         &self,
         coordinator: &Coordinator,
@@ -643,7 +642,8 @@ impl Round {
             };
             let mut started = Started::Done(finished);
             if coordinator.waiters.queues().any() {
-                // Treat all changed keys as a script's own, since it may have used one that an earlier job loaded into the draft.
+                // Select the keys whose blocked clients this command must wake. For a script, take all that the round changed,
+                // since it may have used a key that an earlier command loaded into the draft.
                 let is_own = |head: &&Bytes| {
                     job.keys.len() != 1
                         || job.has_script
@@ -665,7 +665,7 @@ fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<Progres
     Some(coordinator.begin_large(large.home))
 }
 
-/// Moves the keys that a job has `used` to those that it locks.
+/// Adds the keys that a command accessed (`used`) to those that it must lock (`keys`), and clears `used`.
 fn add_keys(keys: &mut KeyIds, used: &mut Vec<KeyId>) {
     if !used.is_empty() && used[..] != keys[..] {
         keys.extend_from_slice(used);

@@ -1,5 +1,5 @@
-//! The runner's side of two-phase commit: it has [participants](super::participant) lock and read keys, reserve dots, prepare
-//! and commit.
+//! The node that drives a two-phase commit (the runner). It asks the [participants](super::participant) to lock and read keys,
+//! reserve dots, prepare and commit.
 //!
 //! A runner that waits for locks does so node by node in ascending order, so steps cannot deadlock. A step has committed as soon as
 //! all participants have prepared, whatever becomes of the runner.
@@ -70,7 +70,7 @@ pub(super) struct LockDeadline {
     pub(crate) is_fixed: bool,
     /// The original deadline, before any extension.
     first: Instant,
-    /// How many tries have failed after `first`.
+    /// How many tries have failed after the original deadline.
     late_tries: u32,
 }
 
@@ -94,7 +94,7 @@ impl LockDeadline {
 
 pub(super) type Actions = Vec<(NodeId, Action)>;
 
-/// Why a try has ended early.
+/// Why a try at a step across coordinators ended early.
 pub(super) enum Ended {
     /// Another step holds a key.
     Contended,
@@ -222,7 +222,8 @@ impl<'a> Runner<'a> {
         Ok(before == starts(&self.rows))
     }
 
-    /// Packs deltas, sorted by region, into intents. `replies` goes into the intents for the coordinator of the given region.
+    /// Packs deltas, sorted by region, into intents. `replies` holds the encoded client replies, kept for recovery after a
+    /// failover, and the region whose coordinator must store them.
     pub(crate) fn pack(
         &self,
         deltas: Vec<(Part, Delta)>,
@@ -265,7 +266,7 @@ impl<'a> Runner<'a> {
         if let Some(sloppy) = &packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
         {
-            // Without a fenced part the step cannot be aborted: any node that stored the intent may still deliver it.
+            // If no part needs a majority, the step cannot be aborted: any node that stored the intent may still deliver it.
             return Err(if packed.fenced.is_empty() {
                 Ended::with(ballot::unknown(&why))
             } else {
@@ -357,7 +358,7 @@ impl<'a> Runner<'a> {
         )
     }
 
-    /// Records a participant's response. A known region's dot counter is updated only if the response `reserves` dots.
+    /// Records a participant's response. A region's last dot is overwritten only by the response to a dot reservation.
     fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
         match response {
             StepResponse::Done => Ok(()),

@@ -1,8 +1,8 @@
 //! The parts of a step in regions where no majority of the owners is reachable. See rule 20 (sloppy parts).
 //!
-//! A sloppy part cannot be rejected, so only the fenced parts decide whether the step commits. First, W nodes store one intent
-//! with all sloppy parts. After a commit, each of these nodes delivers the intent unless the runner reports having done so.
-//! Delivery is idempotent.
+//! A part stored on a sloppy quorum cannot be rejected, so only the parts that need a majority decide whether the step commits.
+//! First, W nodes store one intent with all sloppy parts. After a commit, each of these nodes delivers the intent unless the node
+//! that ran the step reports having done so. Delivery is idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::replication::vetted::Vetted;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::write::{WriteError, check_quorum};
 
-/// The intent with the sloppy parts of a step.
+/// One intent with all parts of a step whose regions lack a reachable majority of owners.
 pub(super) struct SloppyParts {
     intent: Intent,
     /// The nodes that store the intent.
@@ -34,7 +34,7 @@ pub(super) struct SloppyParts {
 }
 
 impl SloppyParts {
-    /// `None` if there are no deltas.
+    /// Packs the deltas of regions without a majority into one intent; `None` if there are no deltas.
     pub(crate) fn of(
         coordinator: &Coordinator,
         deltas: Vec<(Part, Delta)>,
@@ -135,7 +135,7 @@ impl SloppyParts {
     }
 }
 
-/// Delivers a committed intent that its runner has left behind. Returns whether it may be removed.
+/// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
 pub(crate) async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
     let parts = SloppyParts::new(coordinator, intent.clone());
     let receiver = |region: Region| coordinator.view.load().coordinator(region.partition);
@@ -143,7 +143,7 @@ pub(crate) async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> b
         && parts.deliver(coordinator, receiver, Quorum::PLAIN).await
 }
 
-/// Answers [`StepRequest::Deliver`].
+/// Applies a committed intent's deltas, and replicates them to a sloppy quorum ([`StepRequest::Deliver`]).
 pub(super) async fn receive(
     coordinator: &Arc<Coordinator>,
     intent: &Intent,
@@ -153,7 +153,7 @@ pub(super) async fn receive(
     let mut deltas = calls::deltas_of(coordinator, intent).await?;
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
-    // Holding the view delays ownership changes until this work is done.
+    // Ownership changes wait until this reference to the cluster view is dropped.
     let (view, _pinned) = (
         coordinator.view.load_full(),
         coordinator.syncs.pin(&regions),

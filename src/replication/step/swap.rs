@@ -1,5 +1,5 @@
-//! `SWAPDB` in a cluster: it locks as a [flush](super::flush) does, lists the keys, and then is a step
-//! [across coordinators](super::across).
+//! `SWAPDB` in a cluster. It locks all keys as a [flush](super::flush) does, lists them, and swaps them in one step [across
+//! coordinators](super::across).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use crate::replication::{Coordinator, Finished, Task};
 /// The number of regions scanned concurrently, and the keys per page.
 const LISTED_AT_ONCE: (usize, u32) = (32, 1_000);
 
-/// Runs the `task` that swaps these databases.
 pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> Finished {
     // A single node gets here only after its local step ran out of memory.
     if coordinator.view.load().is_sole_everywhere() {

@@ -43,13 +43,13 @@ pub(super) struct Fences {
     me: NodeId,
     /// The fence's term number, or 0, indexed by database and partition.
     terms: Vec<AtomicU64>,
-    /// The databases and groups that are being taken over.
+    /// The takeovers in progress, each identified by a database and a partition that represents all those with the same owners.
     in_progress: Mutex<BTreeSet<(Db, Partition)>>,
     ended: Notify,
     found_intents: Notify,
 }
 
-/// Why a region is not fenced here.
+/// Why this node could not take over a region as its coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unfenced {
     /// Another node coordinates the region.
@@ -88,7 +88,7 @@ impl Fences {
         .then_some(term)
     }
 
-    /// Gives up the fence of this term.
+    /// Stops running steps in `region` under this term. The next step needs a new term and fence.
     pub(crate) fn resign(&self, region: Region, term: Term) {
         if let Some(place) = self.place(region).filter(|_| term.node == self.me) {
             let _ = place.compare_exchange(term.number, 0, Ordering::SeqCst, Ordering::SeqCst);
@@ -139,8 +139,8 @@ fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) ->
         && coordinator.replica.intake().takes(Intake::Removals)
 }
 
-/// Waits until this node has fenced a region, starting takeovers while `is_wanted` holds. With `insists`, a missing majority is
-/// tolerated shortly after a view change.
+/// Waits until this node has taken over a region as coordinator, retrying while `is_wanted` is true. If `insists` is set, also
+/// keeps waiting without a majority for a short time after a view change.
 pub(super) async fn await_fence(
     coordinator: &Arc<Coordinator>,
     region: Region,
@@ -171,7 +171,7 @@ pub(super) async fn await_fence(
     }
 }
 
-/// Like [`await_fence`], for a region that this node coordinates by its own view.
+/// Waits until this node has [taken over](await_fence) a region. Gives up if its view names another coordinator.
 pub(super) async fn await_own_fence(
     coordinator: &Arc<Coordinator>,
     region: Region,
@@ -423,7 +423,7 @@ async fn gather_from_majority(
     }
 }
 
-/// Has a peer grant `claims`, and merges its fences and intents into this node's.
+/// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
 async fn gather(
     coordinator: &Arc<Coordinator>,
     peer: NodeId,
@@ -452,7 +452,7 @@ async fn gather(
         std::mem::take(&mut gathered.fences),
         std::mem::take(&mut gathered.intents),
     );
-    // As a side effect, `has` detects dots of this node's own actor that its disk has lost. See rule 6 (amnesia).
+    // Look up each dot only for the side effect: the replica detects own writes that its disk has lost. See rule 6 (amnesia).
     intents
         .iter()
         .flat_map(Intent::parts)

@@ -1,8 +1,8 @@
 //! Determines a step's outcome from any node, by asking each part's current coordinator whether a majority stored (chose) that
 //! part.
 //!
-//! No record of the decision is kept. A coordinator knows the parts of its own term from its ballots and its clock, and those
-//! of earlier terms from its fence. See rule 17 (intents).
+//! No commit record is kept. A coordinator knows the state of its own term's parts from the replication in progress and from its
+//! clock, and that of earlier terms' parts from its fence. See rule 17 (intents).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -98,8 +98,8 @@ impl OutOfReach<'_> {
         OutOfReach { core, regions }
     }
 
-    /// Returns whether a lock wait in these regions may exceed its deadline. A large operation extends it, unless an undecidable
-    /// step holds keys there: the layout change that would restore the majority waits for all commands.
+    /// Returns whether a lock wait may exceed its deadline because a large operation is in progress. It may not if a step without
+    /// a majority holds keys in these regions: the layout change that would restore the majority waits for all commands.
     pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.later(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
@@ -112,7 +112,7 @@ fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
     parts.iter().any(|part| !view.reaches_majority(part.region))
 }
 
-/// This node's verdict on parts, as their coordinator.
+/// Reports, as their coordinator, whether these parts are stored on a majority, rejected, or still undecided.
 pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> PartState {
     let (deadline, mut verdict) = (
         Instant::now() + FENCE_FOR_PEER.of(coordinator.timeout),
@@ -132,8 +132,8 @@ pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Par
 }
 
 fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
-    // Read the ballot before the clock and the fence, because it is removed only after its deltas are applied or its fence is
-    // given up.
+    // Check the parts being replicated before the clock and the fence: a part leaves that list only after its deltas are applied
+    // or its fence is given up.
     let is_chosen = coordinator.steps.ballots.is_chosen(part);
     if coordinator.scripts.running().holding(part.region).is_some() {
         return None;

@@ -35,7 +35,7 @@ pub(super) struct Clocks {
 pub(super) struct SiblingDeadlines {
     keys: BTreeSet<(u64, Bytes)>,
     bytes: usize,
-    /// The earliest and latest expiry times that were dropped because of the size limit.
+    /// The earliest and latest of the expiry times that could not be recorded because the set was full.
     dropped: Option<(u64, u64)>,
 }
 
@@ -49,7 +49,7 @@ impl SiblingDeadlines {
         }
     }
 
-    /// Removes and returns the keys that are due. Returns `None` if a dropped entry may be due too.
+    /// Removes and returns the keys with an expired sibling. Returns `None` if an overflow may have left the list incomplete.
     fn take_due(&mut self, now: u64) -> Option<Vec<Bytes>> {
         let later = self.keys.split_off(&(now, Bytes::new()));
         let due = std::mem::replace(&mut self.keys, later);
@@ -86,7 +86,7 @@ impl Tracking {
         }
     }
 
-    /// Records the siblings that existed before tracking started. Few regions have any.
+    /// Records the expiry times of siblings that existed before client tracking started. Few regions have any.
     pub(super) async fn find_siblings(self: &Arc<Self>, since: Clocks) {
         for region in self.replica.regions().collect::<Vec<_>>() {
             let this = self.clone();
@@ -104,7 +104,7 @@ impl Tracking {
         }
     }
 
-    /// Reports keys as their deadlines pass. It never returns.
+    /// Invalidates keys in client caches as they expire. Never returns.
     pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: Clocks) {
         let mut reported_until = last.now_ms;
         loop {
@@ -148,8 +148,8 @@ impl Tracking {
             .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
             let first = self.replica.tally(region).next_deadline;
-            // Deletion of expired keys is overdue. Only it finds a hash's later field expiries and those spilled to disk, so
-            // invalidate all keys.
+            // If deletion of expired keys is overdue, invalidate all keys. Some expiry times are found only by that deletion:
+            // those spilled to disk, and all but the first of a hash's fields.
             if !is_healthy && (1..overdue).contains(&first) {
                 self.invalidate_all();
                 break;

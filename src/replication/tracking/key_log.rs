@@ -1,4 +1,5 @@
-//! The latest changed keys of a coordinator, in memory. Its readers keep their own positions, so a poll may be lost or repeated.
+//! An in-memory log of the keys that a coordinator recently changed. Polling peers keep their own positions, so a poll may safely
+//! be lost or repeated.
 
 use std::collections::VecDeque;
 

@@ -71,7 +71,7 @@ pub struct Tracking {
     replica: Arc<Replica>,
     timeout: Duration,
     state: Mutex<State>,
-    /// Notified when the key log grows.
+    /// Notified when an entry is added to the log of changed keys.
     logged: Notify,
     /// Notified when the first poll of a peer has ended.
     connected: Notify,
@@ -81,7 +81,7 @@ struct State {
     routing: Routing,
     /// This node's clients.
     table: Arc<TrackingTable>,
-    /// Present only while peers are polling this node.
+    /// The log of changed keys. Present only while peers are polling this node.
     log: Option<KeyLog>,
     /// The peers that are polled, and whether their first poll has ended.
     polled: BTreeMap<NodeId, bool>,
@@ -144,7 +144,7 @@ impl Tracking {
         self.report_all(&mut self.state.lock());
     }
 
-    /// Updates the routing state. Call after the new view has been published.
+    /// Updates the peers to poll and the partitions whose changes this node reports. Call after publishing the new view.
     pub(super) fn set_view(&self, view: &ClusterView) {
         let mut state = self.state.lock();
         let former = std::mem::replace(&mut state.routing, Routing::of(view));

@@ -1,4 +1,5 @@
-//! Both sides of the long polling of key logs. With polling, the receiving node itself detects when it may have missed a change.
+//! Long polling of peers for changed keys: both sides. With polling, the receiver itself detects that it may have missed a
+//! change.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -95,7 +96,7 @@ impl Tracking {
         }
     }
 
-    /// Returns whether the peer is to be polled again.
+    /// Records that a poll for changed keys has ended. Returns whether to poll the peer again.
     fn end_poll(&self, peer: NodeId) -> bool {
         let mut state = self.state.lock();
         let goes_on = state.table.has_clients() && state.routing.peers.contains(&peer);

@@ -18,17 +18,17 @@ use crate::peer::ChangedKeys;
 const BUCKETS: usize = 1 << 14;
 /// The memory overhead of a table entry.
 const ENTRY_BYTES: usize = 128;
-/// The keys take at most this fraction of `maxmemory`.
+/// Tracked keys may use at most `maxmemory` divided by this.
 const MEMORY_DIVISOR: usize = 16;
 
 /// Which invalidations are delayed until a client's replies have been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HoldBack {
-    /// Delay nothing, because all replies have been sent.
+    /// Delay no invalidations, because all replies have been sent.
     Nothing,
-    /// Delay only those for the client's own writes, because the client may stay blocked for long.
+    /// Delay only the invalidations caused by the client's own writes, because the client may stay blocked for long.
     OwnChanges,
-    /// Delay all, because a pending reply may contain an older value.
+    /// Delay all invalidations, because a pending reply may contain an older value.
     Everything,
 }
 
@@ -42,10 +42,10 @@ struct Table {
     /// Ordered by key hash, so that evicting entries in order picks random keys.
     keys: BTreeMap<u64, Entry>,
     prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
-    /// The number of ids in all entries.
+    /// The total number of (key, client) pairs being tracked.
     items: usize,
     bytes: usize,
-    /// 0 for no limit.
+    /// The maximum number of tracked keys; 0 for no limit.
     max_keys: usize,
     last_evicted: u64,
     /// A logical clock that advances with each change.
@@ -71,7 +71,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Returns false if the client wants no invalidation from this writer.
+    /// Sends or queues an invalidation. Returns false instead if the client made the write itself and uses `NOLOOP`.
     fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
         let is_own = writer == Some(self.options.writer());
         match self.hold_back {
@@ -85,7 +85,8 @@ impl Reader {
 }
 
 impl TrackingTable {
-    /// Adds a client or changes its options. Its invalidations are held back. `deliver` is called under locks, and must only queue.
+    /// Enables tracking for a client, or changes its options. Its invalidations are initially delayed. `deliver` is called with
+    /// locks held, so it must only queue the invalidation.
     pub fn enable(
         &self,
         client: u64,
@@ -185,14 +186,12 @@ impl TrackingTable {
         }
     }
 
-    /// Invalidates all keys for one client.
     pub(crate) fn invalidate_all_for(&self, client: u64) {
         if let Some(reader) = self.0.lock().clients.get_mut(&client) {
             reader.send(Invalidation::All, None);
         }
     }
 
-    /// Sets `tracking-table-max-keys`.
     pub fn set_max_keys(&self, max_keys: usize) {
         let mut table = self.0.lock();
         table.max_keys = max_keys;
@@ -291,7 +290,7 @@ impl Table {
             return;
         }
         self.items -= entry.clients.len();
-        // A key that never changes would collect the ids of all clients that have ever read it.
+        // Prune disconnected clients, or a key that never changes would collect the id of every client that ever read it.
         if entry.clients.len() == entry.clients.capacity() {
             entry.clients.retain(|id| self.clients.contains_key(id));
         }
@@ -314,7 +313,8 @@ impl Table {
         }
     }
 
-    /// Invalidates a key for its readers, or `only` for one. A `NOLOOP` writer stays a reader: it may have read the key again by now.
+    /// Invalidates a key for all clients that track it, or just for the client in `only`. A `NOLOOP` client that wrote the key
+    /// keeps tracking it, since it may have read the key again.
     fn invalidate_entry(&mut self, hash: u64, writer: Option<WriterId>, only: Option<u64>) {
         let Some(Entry { key, clients }) = self.keys.get_mut(&hash) else {
             return;

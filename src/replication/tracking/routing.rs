@@ -6,16 +6,16 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Health, TRACKING};
 
 pub(super) struct Routing {
-    /// A hash of the live nodes and the coordinators. While all live peers agree on it, only they serve this node's clients, and
-    /// one of them reports each partition's changes.
+    /// A hash of the live nodes and each partition's coordinator. While all live peers have the same hash, polling them misses no
+    /// change to a key that this node's clients have read.
     pub(crate) digest: u64,
     /// The live peers that can be polled.
     pub(crate) peers: Vec<NodeId>,
     /// Whether all members support client tracking.
     pub(crate) is_supported: bool,
-    /// Whether all members are live and well.
+    /// Whether all members are live and healthy.
     pub(crate) is_healthy: bool,
-    /// Indexed by partition.
+    /// Whether this node coordinates each partition.
     is_coordinator: Vec<bool>,
 }
 

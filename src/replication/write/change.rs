@@ -110,7 +110,7 @@ impl Evaluator {
         answer
     }
 
-    /// Like [`Evaluator::change`], with the digest offsets of watched keys, and without counting expired keys.
+    /// Runs a [write command](Evaluator::change) without counting expired keys. `digest_offset` hides no-op writes from `WATCH`.
     #[inline]
     pub(crate) fn change_watched(
         &self,
@@ -139,7 +139,7 @@ impl Evaluator {
         }
     }
 
-    /// Discards the events, messages and `WATCH` corrections of an uncommitted draft.
+    /// Discards the events and messages of an uncommitted draft, and undoes its adjustments to `WATCH` fingerprints.
     pub(crate) fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();

@@ -75,8 +75,8 @@ enum Polled {
 pub(in crate::replication) struct Under {
     /// The coordinator's term, if it holds one.
     pub(crate) term: Option<Term>,
-    /// Whether stand-ins check a conditional delta for conflicts. Their rows are often stale, so
-    /// they never check in a strict quorum, and only once in a sloppy one.
+    /// Whether stand-ins check for conflicts if the write depends on data that it read. Their rows are often stale, so they never
+    /// check in a strict quorum, and only once in a sloppy one.
     pub(crate) stand_ins_check: bool,
     /// Whether this is a strict write whose term replicas must record: see [`strict`](super::strict).
     pub(crate) exact: bool,
@@ -100,7 +100,7 @@ pub(in crate::replication) struct FanOut {
     delta: Delta,
     /// Large deltas are excluded from the peers' latency statistics.
     is_large: bool,
-    /// Makes a new coordinator wait while replicas may be fetching this write's data for a waiting client.
+    /// A guard that delays a new coordinator's takeover while replicas fetch this large write and its client waits.
     slow: Option<SlowWrite>,
     conditional: bool,
     stand_ins_check: bool,
@@ -118,9 +118,9 @@ pub(in crate::replication) struct FanOut {
     /// When pending replicas count as late. Computed only once a timer is needed.
     late_at: Option<Instant>,
     hurried: bool,
-    /// The latest term that a replica named.
+    /// The latest term that a replica reported when it found this coordinator deposed.
     deposed: Option<Term>,
-    /// The replicas with versions that the delta did not see.
+    /// The replicas that reported versions concurrent with this write.
     conflicts: Nodes,
 }
 
@@ -187,7 +187,7 @@ impl Replicator {
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.written.note(&delta, term);
         }
-        // See rule 7 (terms): after a restart this node could otherwise claim the same term again.
+        // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
         check!(
             under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
             "a write was sent under term {:?}, which this node has not stored",
@@ -284,7 +284,7 @@ impl Replicator {
         let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
         let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
-        // Even without stand-ins, await separate calls, because they measure the peer's latency and health.
+        // Even without stand-ins, await the responses to unbatched requests, because they measure the peer's latency and health.
         let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
         if is_watched
             && !fan_out.pending.is_empty()
@@ -337,8 +337,8 @@ impl Replicator {
         }));
     }
 
-    /// Marks the fan-out as deposed if this node knows a later term. Call it after the commit: a
-    /// coordinator that got its grant before then may have read the rows without this write.
+    /// Marks the write's coordinator as deposed if this node knows a later term. Call after the local commit: a new coordinator
+    /// whose term this node granted before the commit may have read the rows without this write.
     pub(crate) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.core.replica.terms().latest(region.partition);
         if known > term {
@@ -360,7 +360,6 @@ impl Replicator {
             .for_each(|peer| drop(self.transfers.call(*peer, &request)));
     }
 
-    /// This node's replica slot.
     fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
         let me = self.core.view.load().me;
         let none = ReplicaSlot {
@@ -440,8 +439,8 @@ impl FanOut {
         }
     }
 
-    /// Polls for an acknowledgement. Waits on the local commit only if `awaits_commit`; otherwise the stream's batch drives that
-    /// commit.
+    /// Polls for the next acknowledgement from a replica. Waits for the local commit only if `awaits_commit` is set; otherwise
+    /// the task that sends the batch of deltas does so.
     fn poll(
         &mut self,
         replicator: &Replicator,
@@ -575,7 +574,7 @@ impl FanOut {
         self.conditional
     }
 
-    /// Returns the latest term that a replica named.
+    /// Returns the latest term known to have deposed this coordinator, if any.
     pub(crate) fn deposed(&self) -> Option<Term> {
         self.deposed
     }
@@ -585,7 +584,7 @@ impl FanOut {
         self.deposed = self.deposed.max(Some(term));
     }
 
-    /// Returns the replicas with versions that the delta did not see.
+    /// Returns the replicas that reported versions concurrent with this write.
     pub(super) fn conflicts(&self) -> &[NodeId] {
         &self.conflicts
     }

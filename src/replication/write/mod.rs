@@ -153,8 +153,8 @@ impl UnfencedWriter {
         command: WriteCommand,
         router: impl FnOnce() -> Router,
     ) -> Started {
-        // Other owners of the partition coordinate while the region's only owner is not ready, so
-        // strict writes need a term even there.
+        // Even a region with one owner needs a term for strict writes: while that owner is not ready, an owner of the partition's
+        // other databases may coordinate it.
         let needs_term = || {
             view.ring.owners(region.partition).len() > 1 && self.core.quorums.write(&task, 1).strict
         };
@@ -351,8 +351,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// A script's keys are not known in advance, so it waits until the whole partition has been
-    /// pulled. If that does not happen in time, a sloppy one runs on the rows that are here.
+    /// Waits until the whole partition has been pulled from peers, because a script's keys are not known in advance. After a
+    /// timeout, a script with a sloppy quorum runs on the local rows.
     async fn await_authority(&self, writing: &Writing) {
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         if self.core.view.load().is_proxy(writing.region) {
@@ -369,7 +369,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// A strict script may read keys that it has not declared, so it needs the whole region, pulled after the claim.
+    /// Pulls the whole region after the term is claimed, because a script with a strict quorum may read undeclared keys.
     async fn pull_for_script(&self, writing: &Writing) -> Result<(), CatchUpError> {
         if !writing.need.strict || self.terms.is_authoritative_in(writing.region) {
             return Ok(());
@@ -378,8 +378,8 @@ impl UnfencedWriter {
         pulled.unwrap_or(Err(CatchUpError::TooMuch))
     }
 
-    /// Obtains and returns a term later than `deposed`, and reads the rows from the owners that
-    /// granted it and from `also`. In a sloppy quorum any reachable replica will do.
+    /// Obtains and returns a term later than `deposed`. Then reads the write's rows from the owners that granted the term, and
+    /// from the extra nodes in `also`. With a sloppy quorum, the reachable replicas suffice.
     pub(super) async fn take_over(
         &self,
         writing: &Writing,

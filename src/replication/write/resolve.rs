@@ -106,8 +106,8 @@ impl UnfencedWriter {
             self.core
                 .replica
                 .outcome(region, attempt.fan_out.delta(), self.core.env.now_ms())?;
-        // Record the new term only for a write that is still valid. A superseded write gets none, and one with a sibling keeps
-        // its original term, since the sibling may have been acknowledged under a later one.
+        // Record the write under the new term only if it is still the row's sole value. If it has a sibling, it keeps its
+        // original term, since the sibling may have been acknowledged under a later one.
         let stands = outcome == WriteOutcome::Stands
             || outcome == WriteOutcome::Contested && term == attempt.term;
         let exact = stands && self.is_exact(writing);
@@ -179,9 +179,8 @@ impl UnfencedWriter {
             // The client's context defines what the write replaces, and siblings are an expected result. The write must also keep
             // its dot, which may already be in another client's context.
             _ if names_its_context(writing) => Judgement::Stands,
-            // The replica that reported the conflict had no version unknown to the evaluation: it
-            // is a future owner with a stale row. Any change to the attempt since then came from
-            // later commands on this node.
+            // The conflict is spurious: this node was not deposed, and has received no new version since the evaluation. It was
+            // reported by a pending owner with a stale row.
             _ if attempt.fan_out.deposed().is_none()
                 && !self
                     .core
@@ -210,8 +209,8 @@ impl UnfencedWriter {
                 Gone::Removed => Judgement::Again,
                 _ => Judgement::Unknown,
             },
-            // A later coordinator may have removed this write as deposed, which only that node records. Acknowledging the write
-            // could then lose it to an older value.
+            // A later coordinator may have discarded this write because of its outdated term, and only that node would know. If
+            // the write were acknowledged, an older value could then win over it.
             WriteOutcome::Replaced
                 if !writing.abandoned
                     && is_deposed
@@ -262,7 +261,8 @@ impl UnfencedWriter {
                 if version.dot.actor == last.actor && matches!(version.payload, Payload::Share(_)) {
                     is_overtaken |= version.dot.counter > last.counter;
                 } else {
-                    // After an earlier resolution, `kept` may list versions that the reply does not include.
+                    // Look for a version that the reply omits. On a retry, the delta's list of seen versions may include such
+                    // ones.
                     has_rival |= tried > 0 || !delta.kept.contains(&version.dot);
                 }
             }
@@ -276,10 +276,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Judges a write that removed data. A removal cannot be undone, so a second evaluation would
-    /// not find the data (a counter's sum, the source of a rename). It is also unknown whether a
-    /// value that is there now was written after the removal (a lock that was free again) and must
-    /// stay, or before it and must go. In a strict quorum a guess could give a wrong reply.
+    /// Resolves a conflict for a write that removed data. The removal cannot be undone, so a second evaluation would not find the
+    /// data (a counter's sum, the source of a rename). A value now in the row may have been written after the removal and must
+    /// stay, or before it and must go. With a strict quorum, guessing could give a wrong reply.
     fn judge_taken(
         &self,
         writing: &Writing,
@@ -342,8 +341,8 @@ impl UnfencedWriter {
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
 
-    /// Resends the delta under another term. Versions learned since are marked as seen: they were
-    /// judged to stay, and owners that hold both must stop reporting a conflict.
+    /// Resends the delta under another term. Concurrent versions that conflict resolution decided to keep are marked as seen, so
+    /// that owners stop reporting them as conflicts.
     fn replicated_again(
         &self,
         replica_slots: &ReplicaSlots,
@@ -377,7 +376,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// Marks all other versions in the delta's rows as seen and kept.
+    /// Lists the other local versions of the delta's rows as known to the write, so that replicas report no conflict for them.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
             let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
@@ -455,8 +454,8 @@ impl UnfencedWriter {
     }
 }
 
-/// Adjusts a judgement to preserve pipeline order. A write must not take effect after the client's next command, whether by a
-/// second evaluation or at a coordinator that ran that command first.
+/// Adjusts the resolution of a conflict to preserve pipeline order. A write must not take effect after the client's next command,
+/// whether by a second evaluation or at a coordinator that ran that command first.
 fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement) -> Judgement {
     let is_moved = matches!(judgement, Judgement::Again);
     if !writing.task.is_followed || writing.abandoned {
@@ -477,7 +476,7 @@ fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
 }
 
-/// Returns whether a delta writes a value into a head row. Only those are ever removed as deposed.
+/// Returns whether a delta writes a string value. Only such values are discarded when their coordinator was deposed.
 fn sets_strings(delta: &Delta) -> bool {
     let is_value = |version: &Version| matches!(version.payload, Payload::Value(_));
     delta

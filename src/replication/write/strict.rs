@@ -7,8 +7,8 @@
 //! its coordinator was deposed. That value is removed, or plain reads could show it instead of the
 //! other.
 //!
-//! These records are neither persisted nor replicated. A node that may lack them, such as a restarted or new owner, reports that.
-//! Unless N − W + 1 others have them, both values then stay as siblings.
+//! The term of each write is kept only in local memory. A node that may lack this record, such as a restarted or new owner,
+//! reports that. Unless N − W + 1 other owners have it, concurrent values then stay as siblings.
 //!
 //! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
 //! refuses: continuing from the wrong value would lose an acknowledged APPEND.
@@ -35,7 +35,7 @@ use crate::replication::quorum::to_meet_all;
 /// The number of dot ranges whose terms are kept per partition. Consecutive writes of one coordinator form one range.
 const REMEMBERED: usize = 64;
 
-/// The number of exact intervals of forgotten dots per region. Beyond that, an actor's intervals are merged into one.
+/// The limit per region on ranges of dots whose terms were forgotten. Beyond it, an actor's ranges are merged into one.
 const FORGOTTEN_INTERVALS: usize = 64;
 
 /// The term recorded for writes of a cluster's first node before any term was claimed. Distinct from [`Term::NONE`], which means
@@ -45,7 +45,7 @@ const FOUNDERS: Term = Term {
     node: NodeId(1),
 };
 
-/// Returns the term to record, mapping [`Term::NONE`] to [`FOUNDERS`].
+/// Returns the term to record for a write. [`Term::NONE`] would mean "unknown" there, so it becomes [`FOUNDERS`].
 pub(super) fn remembered(term: Term) -> Term {
     max(term, FOUNDERS)
 }
@@ -83,7 +83,7 @@ pub(super) enum Gone {
     Replaced,
     /// It was removed as a deposed coordinator's write, and never took effect.
     Removed,
-    /// Ambiguous: another version of the row, which may have overwritten this write, was removed as deposed.
+    /// Ambiguous: a deposed coordinator's version was removed from the row, and may have overwritten this write before that.
     Either,
 }
 
@@ -138,7 +138,7 @@ impl Written {
         let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
         // Also record dots that the command both issued and superseded, or each deletion would start a new range.
         let superseded = delta.rows.iter().flat_map(|(_, change)| &change.superseded);
-        // Versions that the command read and kept count as seen under its term.
+        // Also record this term for the versions that the command read and left in place.
         for dot in new
             .map(|version| version.dot)
             .chain(superseded.copied().filter(|dot| delta.passed(*dot)))

@@ -1,9 +1,8 @@
 //! Terms: which node coordinates a partition (see rule 7 (terms)).
 //!
-//! A coordinator claims a term at N − W other owners, then reads from those very owners, then evaluates under that term.
-//! Every write that was acknowledged before has one of them in its quorum, so it is seen by the read; every write of an
-//! earlier coordinator that reaches one of them afterwards is answered with "deposed". It must be in this order: a read
-//! before the claim would miss what was acknowledged in between.
+//! A coordinator obtains a term from N − W other owners, then reads from those same owners, then evaluates commands. These nodes
+//! intersect every write quorum, so the read sees all acknowledged writes, and an earlier coordinator's later writes are answered
+//! with "deposed". The order matters: a read before the claim would miss writes acknowledged in between.
 //!
 //! A [`GrantedTerm`] is a term with the owners that granted it. It serves all commands of the
 //! partition until a later term becomes known; commands that come while it is being claimed wait
@@ -53,7 +52,7 @@ const TRIES: u32 = 4;
 #[derive(Debug, Clone)]
 pub struct GrantedTerm {
     pub term: Term,
-    /// The other owners that granted it.
+    /// The other owners that granted the term.
     pub(crate) granted: Nodes,
     /// When grants were last requested. `owners` lists the current and pending owners at that time.
     asked: Instant,
@@ -81,7 +80,7 @@ struct PartitionTerm {
     caught_up: bool,
     /// Owners that have come up and granted nothing since: they may know a later term.
     unasked: Nodes,
-    /// When the most recent owner in `unasked` came up.
+    /// When an owner that has yet to grant this node's term last came up.
     came_up: Option<Instant>,
     /// Writes of this node that its replicas may still be fetching.
     slow_writes: usize,
@@ -123,19 +122,19 @@ impl HeldTerms {
         })
     }
 
-    /// Returns whether this node may coordinate what it owns of `partition` without asking others first.
+    /// Returns whether this node may evaluate commands in its regions of `partition` without first reading from peers.
     pub fn is_authoritative(&self, partition: Partition) -> bool {
         self.authoritative(partition).is_some()
     }
 
-    /// Returns whether this node may coordinate a region without asking others first.
+    /// Returns whether this node may evaluate commands in a region without first reading from peers.
     pub(crate) fn is_authoritative_in(&self, region: Region) -> bool {
         self.authoritative_in(&self.core.view.load(), region)
             .is_some()
     }
 
-    /// Returns the term under which this node may coordinate a region without asking. None for a region that it does not own: it
-    /// coordinates that only until an owner is ready, and may drop it at any time.
+    /// Returns the term under which this node is authoritative for a region. Always `None` for a region that it does not own: it
+    /// coordinates that only until an owner is ready, and may drop the rows at any time.
     pub(in crate::replication) fn authoritative_in(
         &self,
         view: &ClusterView,
@@ -145,7 +144,7 @@ impl HeldTerms {
             .filter(|_| view.owns_region(region))
     }
 
-    /// Returns the term under which this node may coordinate what it owns of `partition` without asking.
+    /// Returns the term under which this node is authoritative for its regions of `partition`, if any.
     pub(in crate::replication) fn authoritative(&self, partition: Partition) -> Option<Term> {
         let term = self.with(partition, |place| {
             place
@@ -271,7 +270,7 @@ impl HeldTerms {
             .collect()
     }
 
-    /// Claims terms later than those in `spent` where needed, and returns the later terms that this node holds.
+    /// Returns, per partition, a term of this node later than the already used one in `spent`, claiming it if needed.
     pub(in crate::replication) async fn claim_after(
         &self,
         spent: &[(Partition, Term)],
@@ -374,8 +373,9 @@ impl HeldTerms {
         }
     }
 
-    /// Returns this node's term for a region, claiming one if needed. It may have fewer than `others` grants, which suffices only
-    /// for a sloppy quorum. With `strict`, also waits briefly for the remaining owners: see [`HeldTerms::has_unasked_owner`].
+    /// Returns this node's term for a region, claiming one if needed. `others` is how many other owners should grant it; a term
+    /// with fewer grants may be returned, and suits only a sloppy quorum. If `strict` is set, also waits briefly for the
+    /// [remaining owners](HeldTerms::has_unasked_owner).
     pub(super) async fn granted_term(
         &self,
         region: Region,
@@ -412,7 +412,6 @@ impl HeldTerms {
         None
     }
 
-    /// Counts the owners of `region` among `nodes`.
     fn owners_among(&self, region: Region, nodes: &[NodeId]) -> usize {
         let view = self.core.view.load();
         nodes
@@ -500,9 +499,9 @@ impl HeldTerms {
         granted_term.granted.iter().copied().filter(owns).collect()
     }
 
-    /// One round of claims: collects more grants for held terms, and claims the next term of the
-    /// other partitions. Waits until all owners have answered, or `grace` after each term has
-    /// `enough` grants. Returns whether an owner knew a later term.
+    /// Asks the owners once to grant each partition's term: the one that this node holds, or else a new one. Waits until all
+    /// respond, or for the duration `grace` after `enough` accepts each term's grants. Returns whether an owner knew a later
+    /// term.
     async fn claim_once(
         &self,
         partitions: &[Partition],

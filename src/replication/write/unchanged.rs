@@ -25,7 +25,7 @@ use crate::replication::{Finished, Started, Task};
 
 /// After this many restarts a write backs off before each retry, since it may have to wait for a lease to expire.
 const REPEATS_AT_ONCE: u32 = 8;
-/// Bounds stack use, because each retry is polled from within the previous one.
+/// How often a write may be restarted. This bounds stack use, since each retry's future nests in the previous one.
 const MAX_REPEATS: u32 = 64;
 
 /// Returns whether peers must confirm a result: it depends on stored data, and the quorum is strict or larger than one.
@@ -38,7 +38,7 @@ fn needs_peers(need: Need, answer: &Answer) -> bool {
 }
 
 impl UnfencedWriter {
-    /// Like [`UnfencedWriter::found`], but replies at once where no peer has to be asked.
+    /// Replies to a write that changed nothing: at once if possible, or else after [peers confirm it](UnfencedWriter::found).
     pub(super) fn start_found(
         self: Arc<Self>,
         view: &ClusterView,

@@ -5,7 +5,7 @@
 use crate::model::Fault;
 use crate::replication::quorum::ZoneCount;
 
-/// The messages are shown to clients.
+/// Why a write did not reach its quorum. The messages are shown to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each message says it")]
 pub(crate) enum WriteError {

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::ProtocolError;
 use crate::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
 
-/// Once this much of a request has arrived, it may use the last free memory. The budget keeps such requests few.
+/// Once this much of a request has arrived, it is rejected only if memory is exhausted. `max-in-flight` keeps such requests few.
 const FAR_BYTES: usize = 4 << 20;
 /// Bytes of a large argument that are read at once.
 const READ_BYTES: usize = 256 << 10;
@@ -19,7 +19,7 @@ const READ_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Counting {
     pub(crate) budget: Arc<Budget>,
-    /// The memory cost of the small arguments. `share` reserves it from the budget in batches.
+    /// The memory used by the request's small arguments, which is reserved from the budget in batches.
     cost: usize,
     share: Option<Share>,
     /// A partly received large argument, with its budget reservation.
@@ -54,8 +54,8 @@ impl Counting {
         }
     }
 
-    /// Rejects a request with `bytes` received so far if the process is short of memory. Many requests that are too small for the
-    /// budget can still add up.
+    /// Rejects an incomplete request of `bytes` so far if the process is short of memory. Requests that are too small to count
+    /// against `max-in-flight` can still add up.
     pub(crate) fn check_partial(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         if HEADROOM.refuses_buffer(bytes) && (bytes < FAR_BYTES || HEADROOM.is_exhausted()) {
             return Err(self.refuse(self.held()));

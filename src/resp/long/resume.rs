@@ -1,7 +1,7 @@
 //! Resumes a streamed reply that failed midway, using a second reply to the same command.
 //!
-//! The data may have changed in between. So the second reply counts only if it has the same length and begins with exactly
-//! what was sent: the client then receives the second reply, and never a mixture.
+//! The data may change between the failed reply and its retry. The retry is used only if it has the same length and begins with
+//! the elements already sent, so the client never receives a mixture of two results.
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
@@ -16,7 +16,7 @@ pub(super) struct Resume {
     pub(crate) sent: Prefix,
 }
 
-/// The number and digest of the first items of a reply.
+/// The count and digest of the leading elements of a reply.
 #[derive(Default)]
 pub(super) struct Prefix {
     items: u64,

@@ -17,7 +17,7 @@ fn layout(weights: &[u32]) -> Layout {
     plan(&members(weights), Partitions::new(16).unwrap(), 3, None)
 }
 
-/// Encodes `layout` after `change` and reads it back.
+/// Builds a sample layout, applies `change`, then encodes and decodes it.
 fn reread(change: impl FnOnce(&mut Layout)) -> Decoded<Layout> {
     let mut layout = layout(&[1, 2, 0, 1, 3]);
     change(&mut layout);
@@ -45,7 +45,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_without_a_panic(mut raw: Vec<u8>) {
+    fn decoding_arbitrary_bytes_as_a_layout_fails_without_a_panic(mut raw: Vec<u8>) {
         raw.insert(0, FORMAT);
         prop_assert!(Layout::decode(&raw.into()).is_err());
     }
@@ -272,7 +272,7 @@ fn check_detects_zone_and_load_imbalance_in_a_well_formed_layout() {
 }
 
 #[test]
-fn shares_count_partitions_owned_and_coordinated() {
+fn layout_counts_the_partitions_that_each_node_owns_and_coordinates() {
     let layout = layout(&[1, 1, 1, 0]);
     let shares: Vec<NodeShare> = layout
         .members()

@@ -73,7 +73,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_members_does_not_matter(members in some_members(), replicas in 1u8..6, seed: u64) {
+    fn planned_layout_is_independent_of_member_order(members in some_members(), replicas in 1u8..6, seed: u64) {
         let mut shuffled = members.clone();
         Rng::new(seed).shuffle(&mut shuffled);
         prop_assert_eq!(plan(&members, cut(32), replicas, None), plan(&shuffled, cut(32), replicas, None));
@@ -212,7 +212,7 @@ fn a_cluster_grows_from_one_to_eight_and_shrinks_to_three_with_the_least_moves()
     }
 }
 
-/// The lower bound uses replica counts only. Distinct owners and zone constraints sometimes require an extra move.
+/// The lower bound on moved replicas ignores that owners must be distinct and span zones, which can cost extra moves.
 #[test]
 fn total_moves_for_small_changes_are_within_two_percent_of_the_lower_bound() {
     let mut rng = Rng::new(1);
@@ -272,7 +272,7 @@ fn replacing_a_node_moves_only_its_partitions_to_the_new_node() {
 }
 
 #[test]
-fn load_follows_weight() {
+fn partitions_per_node_are_proportional_to_weight() {
     let members = [
         member(1, 1, "a"),
         member(2, 2, "b"),
@@ -291,7 +291,7 @@ fn load_follows_weight() {
 }
 
 #[test]
-fn where_weight_and_zones_disagree_zones_win() {
+fn spreading_replicas_over_zones_takes_precedence_over_weights() {
     let members = [
         member(1, 1, "small"),
         member(2, 9, "big"),
@@ -402,14 +402,14 @@ fn each_node_shares_partitions_with_many_peers_in_new_and_grown_clusters() {
 }
 
 #[test]
-fn the_load_denominator_is_divisible_by_every_owner_count() {
+fn fixed_point_scale_is_divisible_by_every_replication_factor() {
     assert!((1..=u128::from(MAX_REPLICAS)).all(|owners| WHOLE.is_multiple_of(owners)));
 }
 
 /// Efficiency is mean load divided by maximum load. Figure 8 of the Dynamo paper reports 0.86 to 0.99 for strategy 3 with 30
 /// nodes and N = 3.
 #[test]
-fn thirty_nodes_are_loaded_as_evenly_as_the_paper_reports() {
+fn thirty_nodes_are_balanced_as_well_as_in_the_dynamo_paper() {
     for (count, least) in [(64, 0.91), (256, 0.98), (1024, 0.99)] {
         let layout = plan(&even(30, 1), cut(count), 3, None);
         let busiest = layout

@@ -1,5 +1,5 @@
-//! Commands that may add data wait for [write credit](crate::replication::write_credit), and are refused while eviction cannot
-//! free space.
+//! Throttles writes to the rate of eviction. Commands that may add data wait for a [byte
+//! allowance](crate::replication::write_credit), and are refused while eviction cannot free space.
 
 use crate::commands::core::errors::DATA_FULL;
 use crate::commands::core::spec::{Flags, Handler};
@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::resp::Arguments;
 use crate::server::observe::stats::Stats;
 
-/// Spends the write credit that a command needs, without waiting. Returns whether the command may start.
+/// Charges a command against the write allowance set by eviction, without waiting. Returns whether the command may start.
 #[inline]
 pub(super) fn try_pay(
     session: &Session,
@@ -22,7 +22,7 @@ pub(super) fn try_pay(
         || !credit.is_full() && credit.try_spend(args)
 }
 
-/// Waits for the write credit that a command needs. A script is not refused here, but at its first command that adds data.
+/// Waits until eviction has freed space for a command. A script is refused not here, but at its first command that adds data.
 pub(super) async fn pay(
     session: &Session,
     stats: &Stats,

@@ -40,11 +40,11 @@ use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 const READ_BYTES: usize = 16 * 1024;
 /// The buffer capacity reserved for a socket read under memory pressure.
 const FRUGAL_READ_BYTES: usize = 2 * 1024;
-/// The read capacity when memory is low and there are very many clients, all of which may be queued with such a buffer.
+/// The smallest socket read buffer, used when memory is low and very many waiting clients each hold one.
 const LEAST_READ_BYTES: usize = 256;
 /// Without a configured limit, a client's requests pause when it has this many bytes of unread replies.
 const MOST_UNREAD: usize = 16 << 20;
-/// As in Redis, this much output is exempt from the limit, so that a limit that was set too low can be corrected.
+/// As in Redis, this much output is exempt from `client-output-buffer-limit`, so that too low a limit can still be corrected.
 const UNLIMITED_BYTES: usize = 16 * 1024;
 /// A connection that buffers less than this does not count against the shared buffer budget.
 const COUNTED_BYTES: usize = 64 * 1024;
@@ -203,7 +203,7 @@ impl Connection {
         }
     }
 
-    /// Handles a client that has stopped reading: disconnects it if memory was exhausted both before and after the wait.
+    /// Disconnects a client that has stopped reading, if memory has stayed exhausted or its output buffer limit is exceeded.
     fn check_stalled(&mut self, was_exhausted: bool) -> Result<(), End> {
         if was_exhausted && HEADROOM.is_exhausted() {
             return Err(self.close_for_memory());
@@ -222,7 +222,7 @@ impl Connection {
         self.close_because("clients buffer more than maxmemory allows")
     }
 
-    /// Counts this connection's buffers against the budget of all clients, and closes it if they grow beyond that.
+    /// Charges this connection's buffers to the budget shared by all clients. Closes the connection if they outgrow the budget.
     fn count_buffers(&mut self) -> Result<(), End> {
         let all = self.server.clients.buffers();
         let bytes = self.requests.undecoded().len() + self.exchange.unsent.len();
@@ -330,7 +330,7 @@ impl Connection {
         }
         self.note_output(size);
         self.count_buffers()?;
-        // Close at once: during the usual grace period of one second, thousands more clients could stall.
+        // With memory exhausted, close a slow reader at once: thousands more could stall during the one-second grace period.
         if self.exchange.unsent() > 0 && self.server.clients.is_crowded() && HEADROOM.is_exhausted()
         {
             return Err(self.close_for_memory());
@@ -393,7 +393,7 @@ impl Connection {
         }
     }
 
-    /// Ends the connection if its client leaves more unread than `client-output-buffer-limit` lets it.
+    /// Closes the connection if its unread output exceeds `client-output-buffer-limit`.
     fn check_limit(&mut self) -> Result<(), End> {
         let limit = self.limit();
         let waiting = (self.replies.total_bytes() + self.exchange.unsent.len())

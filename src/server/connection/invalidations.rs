@@ -27,7 +27,7 @@ impl Connection {
             .map(|it| it.options.redirect.is_some())
     }
 
-    /// Releases the invalidations that have waited for this client's replies.
+    /// Allows delivery of the cache invalidations that were held back so as not to overtake this client's replies.
     pub(super) fn release_invalidations(&self) {
         self.server
             .tracking
@@ -35,7 +35,7 @@ impl Connection {
     }
 }
 
-/// Brings the session of a tracking client up to date for its next request.
+/// Updates the session's `CLIENT TRACKING` state before its next request.
 #[cold]
 pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<&'static Spec>) {
     let Some(tracking) = &mut session.tracking else {
@@ -45,7 +45,7 @@ pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<
     tracking.caching &= !tracking.is_caching_spent || session.multi.is_some();
     tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
     tracking.is_supported = node.coordinator.view().load().all_can(TRACKING);
-    // A write that is tagged with its client cannot be batched with those of other clients, so it is tagged only if necessary.
+    // Tag a write with its client id only for `NOLOOP` or a blocking command: the tag prevents batching with other clients.
     let is_marked = spec.is_some_and(|it| {
         !it.flags.has(Flags::READONLY) && (tracking.options.no_loop || it.waits.is_some())
     });

@@ -1,5 +1,5 @@
-//! Decodes requests and reads ahead in a pipeline. The rows of upcoming commands are prefetched together. A write that is
-//! followed by another command on its key is marked, so that both are replicated in one round trip.
+//! Decodes requests, and reads ahead in a pipeline to prefetch the rows of upcoming commands together. A write is flagged if a
+//! later command uses the same key, so that both can be replicated in one round trip.
 //!
 //! Commands are not reordered by region (the unit of locking), because other clients would see a later write before an earlier
 //! one. Each command takes its own lock, which costs at most 2 % of a pipelined `SET`.

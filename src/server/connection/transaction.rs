@@ -39,16 +39,16 @@ use crate::storage::Ticket;
 /// The maximum number of a transaction's commands that wait for other nodes concurrently.
 const SIDE_BY_SIDE: usize = 1000;
 
-/// Bytes that a queued command takes beside its arguments.
+/// The memory overhead of a command queued by `MULTI`, excluding its arguments.
 const QUEUED_BYTES: u64 = 64;
-/// Bytes that `EXEC` takes for a command, beside a copy of its arguments.
+/// The memory that `EXEC` needs per queued command, in addition to a copy of its arguments.
 const EXECUTED_BYTES: usize = 512;
 
 /// A command that waits for EXEC.
 pub(super) struct Queued {
     spec: &'static Spec,
     args: Arguments,
-    /// The database that it will run in.
+    /// The database in which the queued command will run.
     db: Db,
     /// For a script: the internal command that runs it within the transaction, or the error if it is refused or unknown.
     held: Option<Result<Arguments, Reply>>,
@@ -90,7 +90,7 @@ impl Queued {
         }
     }
 
-    /// Whether it uses no key, and so can run after the commands that do.
+    /// Whether the command accesses no key, and so can be deferred until the transaction's data commands have run.
     fn can_wait(&self) -> bool {
         self.denied
             || match self.spec.run {
@@ -104,7 +104,7 @@ impl Queued {
             }
     }
 
-    /// Whether it logs in (`AUTH`, `HELLO … AUTH`) or changes users.
+    /// Whether the command authenticates (`AUTH`, `HELLO … AUTH`) or changes ACL users.
     fn changes_rights(&self) -> bool {
         let says_auth = || {
             self.args
@@ -114,7 +114,7 @@ impl Queued {
         self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
     }
 
-    /// Whether it is a subcommand of `SCRIPT` or `FUNCTION`.
+    /// Whether the command is a subcommand of `SCRIPT` or `FUNCTION`.
     fn manages_scripts(&self) -> bool {
         self.spec.group == Group::Scripting && matches!(self.spec.run, Handler::Cluster(_))
     }
@@ -319,7 +319,7 @@ impl Connection {
 
     /// Registers the queued commands for `CLIENT TRACKING`.
     fn track_queued(&mut self, node: &Arc<Node>, queue: &[Queued]) {
-        // A queued `CLIENT CACHING` runs after the reads that it applies to, so all reads are tracked.
+        // A queued `CLIENT CACHING` takes effect only after the transaction's reads have run, so track all of those reads.
         if let Some(tracking) = &mut self.session.tracking
             && queue.iter().any(|it| it.spec.has(Mark::ChangesTracking))
         {
@@ -365,7 +365,7 @@ impl Connection {
         queue
     }
 
-    /// The database of the command that follows this one, which may be a SELECT.
+    /// Returns the selected database after `queued` has run. Only a valid `SELECT` changes it.
     fn db_after(&self, queued: &Queued) -> Db {
         if !queued.spec.has(Mark::SelectsDb)
             || queued.denied
@@ -416,7 +416,7 @@ impl Connection {
         Some((coordinator.start(task), keys))
     }
 
-    /// Runs the commands that use no key, and puts their replies among those of the `data` commands.
+    /// Runs the transaction's keyless commands, and merges their replies with those of the data commands in queue order.
     async fn with_local_replies(
         &mut self,
         node: &Arc<Node>,
@@ -443,7 +443,7 @@ impl Connection {
         for queued in queue {
             all.push(if queued.is_data() {
                 let reply = replies.next().unwrap_or(Reply::Nil);
-                // The command ran before a `CLIENT TRACKING` that was queued ahead of it, so its keys were not tracked.
+                // A queued `CLIENT TRACKING` runs after the data commands and misses their keys, so invalidate all keys.
                 if let Some(now) = &self.session.tracking
                     && tracked
                         .as_ref()
@@ -557,7 +557,7 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
         queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES)
     };
     let from_first = |is: fn(&Queued) -> bool| queue.iter().skip_while(move |queued| !is(queued));
-    // Rights are checked and scripts are looked up before anything runs, so no earlier command may change the result.
+    // Permissions and scripts are resolved up front, so a command must not depend on an earlier login, ACL or script change.
     queue.iter().all(|queued| queued.can_wait() || fits(queued))
         && !from_first(Queued::changes_rights)
             .any(|queued| queued.is_data() || queued.held.is_some())

@@ -15,7 +15,7 @@ use crate::tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
 const REQUESTS: usize = 1_000;
-/// The limit of pending replies for a new connection, and its maximum at the start of a later batch.
+/// Limits on pending replies under `maxmemory`: the initial limit, and the highest limit carried over to the next batch.
 const FIRST_WAITING: (usize, usize) = (4, 32);
 /// Under memory pressure, replies are flushed at this size.
 const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
@@ -45,7 +45,7 @@ impl PipelineTurn {
         };
     }
 
-    /// Adjusts the limit of pending replies after a flush of `bytes`, for which `waited` replies were pending.
+    /// Adjusts the limit of pending replies after a flush that wrote `bytes` and had to wait for `waited` replies.
     #[inline]
     pub(crate) fn end(&mut self, waited: usize, bytes: usize) {
         self.served = 0;

@@ -26,7 +26,7 @@ const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
 /// A blocking command.
 pub(super) struct Waiting {
-    /// The command as the client sent it, which may be a prefix such as `DYNAMO.WITH`.
+    /// The outermost command of the request, which may be a wrapper such as `DYNAMO.WITH`.
     spec: &'static Spec,
     task: Task,
     timeout: BlockTimeout,
@@ -158,7 +158,7 @@ async fn timeout_elapsed(timeout: BlockTimeout) {
     }
 }
 
-/// Resolves, with the error, when the user has lost the right to a command that waits.
+/// Resolves to an error message when the ACL user loses permission for the blocked command.
 async fn forbidden(server: &Server, mut session: Session, task: Task) -> String {
     let denial = server.revoked(&mut session, &task.call(), task.db).await;
     server.stats.rejected(task.spec);

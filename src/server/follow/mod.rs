@@ -31,7 +31,7 @@ use crate::replication::multi_key::scan::ScanScope;
 use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
 use crate::tls::Stream;
 
-/// The time between two rounds of changes. Writes to one row within it are sent as one.
+/// The interval between batches of changes sent to a Redis replica. Writes to one row within an interval are coalesced.
 const ROUND_EVERY: Duration = Duration::from_millis(20);
 /// The interval of keepalives to a follower, and of checks for changed function libraries.
 const TICK: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ struct Sender<'a> {
     has_sent: &'a AtomicBool,
     /// Whether the snapshot has started, after which no error reply can be sent.
     has_begun: bool,
-    /// The functions that the follower has.
+    /// The code of the function libraries last sent to the follower.
     libraries: Vec<Bytes>,
 }
 
@@ -115,7 +115,7 @@ impl Server {
         let _ = timeout(TICK, sender.writer.shutdown()).await;
     }
 
-    /// Resolves when the session's user may no longer send the command by which it began to follow.
+    /// Resolves when the session's ACL user loses permission for the command that started replication, such as `PSYNC`.
     async fn lose_right(&self, mut session: Session) {
         let (command, db) = (session.follower.command, session.db);
         if let Some(spec) = command.and_then(|name| find(name.as_bytes())) {
@@ -181,7 +181,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Sends line feeds until `work` is done, which keeps a follower from giving up.
+    /// Sends newlines as keepalives until `work` is done, so that the follower does not time out.
     async fn while_waiting<T>(
         &mut self,
         work: impl Future<Output = Result<T, ExportError>>,

@@ -20,7 +20,7 @@ use crate::resp::{Reply, encode_command};
 
 /// The number of keys that are held in memory at once.
 const BATCH: usize = 32;
-/// How often a key that keeps changing is sent.
+/// The maximum number of attempts to migrate a key that keeps changing.
 const TRIES: usize = 5;
 
 /// The error replies of `MIGRATE`.
@@ -56,7 +56,7 @@ struct Transfer {
     migration: Migration,
     /// The connection to the target, opened when the first existing key is found.
     link: Option<Link>,
-    /// The first error about a single key. The others are moved all the same.
+    /// The first error that affected only one key. The remaining keys are still migrated.
     refused: Option<MigrateError>,
     wrote: Wrote,
 }

@@ -267,7 +267,7 @@ pub(crate) fn histograms(stats: &Stats) -> Vec<Histogram> {
     all
 }
 
-/// Bounds in microseconds, each with the calls that took at most that long.
+/// Returns each latency bucket's upper bound in microseconds, with the number of calls that took at most that long.
 pub(crate) fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
     let counts = stats.buckets.iter().map(Sum::get).scan(0u64, |sum, count| {
         *sum = sum.saturating_add(count);
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn latencies_are_shown_as_configured() {
+    fn info_shows_the_configured_latency_percentiles() {
         let server = server();
         run(&server, "set a 1");
         let shown = || info(&server).remove("latency_percentiles_usec_set");
@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_has_a_limit_a_peak_and_a_size() {
+    fn memory_statistics_report_usage_peak_and_maxmemory() {
         let server = server();
         let memory = of(&server).memory;
         assert!(memory.used > 0 && memory.peak >= memory.used && memory.limit > 0);

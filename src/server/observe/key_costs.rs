@@ -1,6 +1,7 @@
 //! The measurement behind `HOTKEYS`: the time and the network traffic of commands, shared equally among their keys.
 //!
-//! It costs a lock and some allocations for each command, and so runs only on request. [`hot`](super::hot) is always on, and counts calls.
+//! Measuring costs a lock and some allocations per command, so it runs only on request. The cheaper sampling in
+//! [`hot`](super::hot) is always on, but counts only calls.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -33,7 +34,7 @@ pub(crate) struct KeyCosts {
     measurement: Mutex<Option<Measurement>>,
 }
 
-/// A command that is being measured, or those of a transaction: the keys of each, and the bytes of its request.
+/// The keys and request size of a command, or of each command in a transaction, for `HOTKEYS`.
 pub(crate) struct MeteredCalls(Vec<(Vec<Bytes>, u64)>);
 
 struct Measurement {
@@ -48,12 +49,12 @@ struct Measurement {
     rng: Rng,
 }
 
-/// The heaviest keys, by lossy counting: when it is full, the lighter half is dropped.
+/// The keys with the highest cost, found by lossy counting: when the table is full, the cheaper half is dropped.
 #[derive(Default)]
 struct Ranking {
-    /// Each key's weight since its insertion, and an upper bound on its earlier weight.
+    /// Each key's cost since it entered the ranking, and an upper bound on its cost before that.
     keys: HashMap<Bytes, (u64, u64)>,
-    /// An upper bound on the weight of any dropped key.
+    /// An upper bound on the cost of any key that was dropped from the ranking.
     dropped: u64,
     bytes: usize,
     total: u64,
@@ -71,7 +72,7 @@ impl KeyCosts {
             .then(|| Box::new(MeteredCalls(calls.into_iter().map(meter).collect())))
     }
 
-    /// Counts finished commands. `weights` say how the commands of a transaction share the bytes of its reply.
+    /// Records the cost of finished commands. A transaction's reply bytes are divided among its commands by `weights`.
     pub(crate) fn end(
         &self,
         calls: &MeteredCalls,
@@ -118,7 +119,7 @@ impl KeyCosts {
         Ok(Reply::ok())
     }
 
-    /// Whether a measurement is active; `None` if there are no results either.
+    /// Returns whether the `HOTKEYS` measurement is still running; `None` if there is neither a running nor a finished one.
     pub(crate) fn activity(&self) -> Option<bool> {
         let mut measurement = self.measurement.lock();
         measurement
@@ -126,7 +127,7 @@ impl KeyCosts {
             .then(|| self.active(&mut measurement).is_some())
     }
 
-    /// The measurement, unless it has ended or its time is over.
+    /// Returns the running `HOTKEYS` measurement, if any. Stops it if its duration has elapsed.
     fn active<'m>(&self, measurement: &'m mut Option<Measurement>) -> Option<&'m mut Measurement> {
         let running = measurement.as_mut().filter(|it| it.ended.is_none())?;
         if running.began.0.elapsed() < running.longest() {
@@ -306,7 +307,7 @@ impl Ranking {
             }
             self.keys.extend(keys);
         }
-        // A copy, since the argument holds on to the connection's buffer.
+        // Copy the key, because a slice would keep the connection's read buffer alive.
         self.keys
             .insert(Bytes::copy_from_slice(key), (weight, self.dropped));
         self.bytes += key.len() + ENTRY_BYTES;
@@ -324,7 +325,7 @@ impl Ranking {
     }
 }
 
-/// Runs of slots: the first and the last of each, or a single slot.
+/// Formats slots as contiguous ranges, each as its first and last slot, or as a single slot.
 fn ranges(slots: &BTreeSet<u16>) -> Reply {
     let slots: Vec<u64> = slots.iter().copied().map(u64::from).collect();
     Reply::array(

@@ -77,11 +77,11 @@ impl Server {
         page.set(&m::CLIENT_OUTPUT_BYTES, total(|all| &all.output_bytes));
     }
 
-    /// The age of the last good backup in seconds, and the age that the schedule allows: 0 without one.
+    /// Returns the age of the last good backup and the age at which it is overdue (0 without a schedule), in seconds.
     fn backup_age_and_limit(&self) -> (u64, u64) {
         let (last, now) = (self.node().backups.last_backup(), now_ms() / 1000);
         let good = last.good_ms.map(|ms| ms / 1000);
-        // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
+        // The latest scheduled backup may still be running, so only the previous one is required to have finished.
         let config = self.settings.config();
         let due = config
             .backup
@@ -95,7 +95,7 @@ impl Server {
         )
     }
 
-    /// Returns the conditions of the backup alerts as `INFO` fields.
+    /// Returns `INFO` fields that show whether a backup has failed or is overdue.
     pub(super) fn backup_facts(&self) -> [(&'static str, String); 2] {
         let last = self.node().backups.last_backup();
         let (age, limit) = self.backup_age_and_limit();
@@ -172,7 +172,7 @@ fn commands(stats: &Stats, slow: &SlowLog, page: &mut MetricsPage) {
     page.set(&m::SLOW_COMMANDS, slow.len());
 }
 
-/// How long the commands of a class took.
+/// Returns the duration histogram of one class of commands: `read`, `write` or `other`.
 fn timings(stats: &Stats, class: &str) -> Timings {
     let mut counts = [0; BUCKETS_US.len() + 1];
     let mut micros = 0;
@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs promtool"]
-    fn promtool_finds_nothing_to_complain_of() {
+    fn metrics_output_passes_promtool_check() {
         let mut command = Command::new("promtool");
         command
             .args(["check", "metrics"])

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn monitor_redacts_auth_arguments() {
         let args = ["auth", "me", "hush"].map(Bytes::from);
         let line = line(0, Db(0), "c:1", find(b"auth").unwrap(), &args);
         assert_eq!(line, r#"0.000000 [0 c:1] "auth" "(redacted)" "(redacted)""#);

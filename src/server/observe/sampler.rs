@@ -1,5 +1,5 @@
-//! Figures that are sampled once a second, because a single reading says nothing (rates, peaks) or
-//! costs other nodes' time (keys of the whole cluster).
+//! Statistics sampled once a second, because they need repeated readings (rates, peaks) or requests to other nodes (cluster-wide
+//! key counts).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use crate::server::Server;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The latest samples.
 #[derive(Debug)]
 pub(crate) struct Samples {
     pub(crate) commands_per_s: u64,
@@ -36,7 +35,7 @@ pub(crate) struct Samples {
     /// The cluster-wide key counts per database.
     pub(crate) keyspace: BTreeMap<Db, Tally>,
     last: Sums,
-    /// The next database to probe although it has no known keys. Rotates through all databases.
+    /// A database whose keys are counted even if it seems empty. It advances with each sample, to cover all databases.
     turn: u8,
 }
 

@@ -27,7 +27,7 @@ pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 /// The latest slow commands, and the settings that select them.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
-    /// In microseconds; `u64::MAX` disables the log.
+    /// The minimum duration of a logged command, in microseconds; `u64::MAX` disables the log.
     threshold: AtomicU64,
     limit: AtomicUsize,
     /// Whether commands are traced.
@@ -38,7 +38,7 @@ pub(crate) struct SlowLog {
 #[derive(Debug, Default)]
 struct Kept {
     next_id: u64,
-    /// Latest first.
+    /// The slow log entries, newest first.
     entries: VecDeque<SlowEntry>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct HeldArguments {
 }
 
 impl SlowLog {
-    /// An empty log with the bounds of `config`.
+    /// Creates an empty slow log with the configured threshold and length.
     pub(crate) fn new(config: &Config) -> SlowLog {
         let log = SlowLog::default();
         log.configure(config);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_kept() {
+    fn slow_log_redacts_passwords() {
         let log = log("0", "9");
         let cases = [
             ("auth me hush", "auth (redacted) (redacted)"),

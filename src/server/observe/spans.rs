@@ -27,7 +27,7 @@ use crate::node::CurrentNode;
 
 /// The interval between exports to the collector.
 const EVERY: Duration = Duration::from_secs(2);
-/// Most traces that wait for the next export; further ones are dropped.
+/// The maximum number of traces queued for export; further ones are dropped.
 const MOST: usize = 1_000;
 /// The bytes read of the collector's response. Only its status line is used.
 const ANSWER_BYTES: u64 = 1_024;
@@ -53,7 +53,6 @@ pub(crate) struct Followed {
     pub(crate) took: Duration,
     /// Whether the reply was an error.
     pub(crate) failed: bool,
-    /// The steps of the command's trace.
     pub(crate) steps: Vec<TracedStep>,
 }
 

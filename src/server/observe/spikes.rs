@@ -20,14 +20,14 @@ const KEPT: usize = 160;
 /// The latency spikes of each event.
 #[derive(Debug, Default)]
 pub(crate) struct Spikes {
-    /// In milliseconds; 0 disables the monitor.
+    /// The minimum latency that is recorded, in milliseconds; 0 disables the monitor.
     threshold: AtomicU64,
     events: Mutex<BTreeMap<&'static str, Event>>,
 }
 
 #[derive(Debug, Default)]
 struct Event {
-    /// When, in seconds since the epoch, and how long, in milliseconds; latest last.
+    /// Pairs of Unix time in seconds and latency in milliseconds, oldest first.
     samples: VecDeque<(u64, u64)>,
     max_ms: u64,
 }

@@ -16,7 +16,7 @@ use crate::resp::Reply;
 const CODES: &str = "BUSY BUSYGROUP BUSYKEY CROSSSLOT DENIED ERR EXECABORT INVALIDOBJ LOADING MISCONF MOVED NOAUTH \
     NOGROUP NOPERM NOPROTO NOREPLICAS NOSCRIPT NOTBUSY OOM READONLY TRYAGAIN UNAVAILABLE UNBLOCKED \
     UNKILLABLE UNKNOWN WRONGPASS WRONGTYPE";
-/// The name under which all remaining error codes are counted.
+/// The label for error codes that have no counter of their own.
 const OTHER: &str = "other";
 /// The maximum number of arbitrary error codes that `INFO` counts separately, as in Redis.
 const MOST_CODES: usize = 128;
@@ -53,7 +53,7 @@ pub struct CommandStats {
     pub failed: Sum,
     /// Calls that were refused before they ran.
     pub rejected: Sum,
-    /// Calls by how long they took: up to each of [`BUCKETS_US`], then those above.
+    /// The latency histogram: a call count for each bound in [`BUCKETS_US`], and one for longer calls.
     pub(crate) buckets: [Sum; BUCKETS_US.len() + 1],
 }
 

@@ -25,7 +25,7 @@ use crate::server::{Server, operate};
 pub struct Survey {
     /// When the snapshot was taken.
     pub at: Instant,
-    /// Every member, by its name.
+    /// All members of the cluster.
     pub nodes: Vec<SurveyedNode>,
 }
 
@@ -36,7 +36,7 @@ pub struct SurveyedNode {
     pub name: String,
     /// `host:port` for clients.
     pub address: String,
-    /// `host:port` for clients with TLS; empty if it has no port of its own for them.
+    /// `host:port` for TLS clients; empty if the node has no separate TLS port.
     pub(crate) tls_address: String,
     /// The node's failure zone.
     pub(crate) zone: String,
@@ -66,7 +66,7 @@ pub(crate) enum NoReport {
 pub struct Own {
     /// Every line of INFO.
     pub(crate) info: BTreeMap<String, String>,
-    /// The feature bits that it announces.
+    /// The protocol feature bits that the node announces.
     pub features: u64,
     pub settings: BTreeMap<String, String>,
     /// The node's view of its peers.
@@ -81,7 +81,7 @@ pub struct Peer {
     pub name: String,
     /// Whether the peer is reachable.
     pub(crate) live: bool,
-    /// By how many milliseconds its clock is ahead.
+    /// How far the peer's clock is ahead of the reporting node's, in milliseconds.
     pub(crate) ahead_ms: Option<i64>,
 }
 
@@ -164,7 +164,7 @@ impl Own {
         }
     }
 
-    /// Its version, with the commit if it names one.
+    /// Returns the node's version, with its Git commit if reported.
     pub fn build(&self) -> String {
         match self.text("redynamo_commit") {
             "" => self.version().to_owned(),
@@ -172,17 +172,17 @@ impl Own {
         }
     }
 
-    /// A line of INFO; empty if there is none.
+    /// Returns the value of an `INFO` field, or an empty string if it is missing.
     pub fn text(&self, name: &str) -> &str {
         self.info.get(name).map_or("", String::as_str)
     }
 
-    /// A number in INFO; 0 if there is none.
+    /// Returns the value of a numeric `INFO` field, or 0 if it is missing.
     pub fn number(&self, name: &str) -> f64 {
         self.text(name).parse().unwrap_or(0.0)
     }
 
-    /// Whether the node has all data that it can get. A node of 0.2.0 says only whether it is ready.
+    /// Whether the node has caught up with its reachable peers. Version 0.2.0 reports only readiness, which is used instead.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.is("caught_up") || self.is("ready")
     }
@@ -193,7 +193,7 @@ impl Own {
     }
 }
 
-/// Returns the three replies that [`Own::of`] parses. Peers receive only the settings that `doctor` compares.
+/// Reports this node's `INFO`, settings and member list to a peer. Only the settings that `doctor` compares are included.
 impl Describes for Server {
     fn describe(&self) -> Reply {
         let compared: Vec<Bytes> = doctor::ALIKE

@@ -24,11 +24,10 @@ pub(crate) struct Process {
     pub(crate) resident: u64,
     /// Address space, in bytes.
     pub(crate) virtual_memory: u64,
-    /// Open file descriptors.
     pub(crate) open_fds: u64,
-    /// Most file descriptors that may be open.
+    /// The limit on open file descriptors.
     pub(crate) max_fds: u64,
-    /// When it started, in seconds since the epoch.
+    /// The process start time, in seconds since the Unix epoch.
     pub(crate) started_s: f64,
 }
 
@@ -185,7 +184,7 @@ pub(crate) fn purge() {
         for kind in ["dirty", "muzzy"] {
             let name = format!("arena.{arena}.{kind}_decay_ms\0");
             let key = name.as_str().name();
-            // An arena that was never used has no such key.
+            // The update fails for a jemalloc arena that was never used.
             if let Ok(before) = Access::<isize>::update(key, 0) {
                 let _ = key.write(before);
             }

@@ -87,7 +87,7 @@ struct Download {
     client: Arc<Client>,
     key: String,
     range: Cursor<Vec<u8>>,
-    /// The offset of the next range.
+    /// The offset at which the next download request starts; `None` at the end of the object.
     rest: Option<u64>,
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct Manifest {
     pub(crate) names: BTreeMap<NodeId, String>,
     /// The owners that were unreachable when this node started the backup.
     pub(crate) absent: Vec<NodeId>,
-    /// Whether the backup's name was used before, so that files of absent owners are outdated.
+    /// Whether an earlier backup had the same name. Any files of unreachable owners then belong to that earlier backup.
     pub(crate) name_reused: bool,
     /// For a scheduled backup: the value of `backup-keep` when it was taken.
     pub(crate) keep: Option<usize>,
@@ -91,7 +91,6 @@ impl Manifest {
         format!("{fields:#}\n")
     }
 
-    /// Decodes the output of [`Manifest::encode`].
     pub(crate) fn decode(bytes: &[u8]) -> Option<Manifest> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
@@ -190,7 +189,6 @@ impl CatalogEntry {
         }
     }
 
-    /// Decodes the output of [`CatalogEntry::put`].
     pub fn decode(reader: &mut Reader) -> Decoded<CatalogEntry> {
         let name = reader.text()?;
         let files = (0..reader.count()?)

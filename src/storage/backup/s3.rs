@@ -270,7 +270,7 @@ impl Client {
         }
     }
 
-    /// Makes one attempt only: it usually follows a request that has used up its retries.
+    /// Aborts a multipart upload. Does not retry, since the failed upload has usually exhausted its retries already.
     pub(super) fn abort_upload(&self, key: &str, upload: &str) -> Result<()> {
         self.attempt(&[], &|credentials| {
             signed(self.bucket.abort_multipart_upload(credentials, key, upload))

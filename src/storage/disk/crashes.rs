@@ -5,9 +5,9 @@
 //! synced data. To simulate a power cut, the model writes out one possible resulting directory and the store is opened on it. The
 //! store must hold a prefix of the commits that includes all synced ones.
 //!
-//! Each seed runs several processes in sequence, starting from a new or a format 2 directory. Each process starts on the files
-//! left by the previous one, with or without a power cut, so recovery is interrupted too. The workload is single-threaded, so
-//! races are not explored.
+//! Each seed runs several processes in sequence, starting from a new data directory or one in the old format 2. Each process
+//! starts on the files left by the previous one, with or without a power cut, so recovery is interrupted too. The workload is
+//! single-threaded, so races are not explored.
 //!
 //! `REDYNAMO_SEED=7` runs one seed. For the long tests, `REDYNAMO_CRASHES=10000` sets the minimum number of power cuts, and
 //! `REDYNAMO_SEEDS=100` the number of seeds with failing calls. Planted bugs that need a full disk are in
@@ -34,7 +34,7 @@ const PROCESSES: u64 = 4;
 /// A bug that the test must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Plant {
-    /// A segment is neither synced nor closed before it is flushed.
+    /// Planted bug: a WAL segment is neither synced nor closed before it is flushed to tables.
     FlushWithoutSync,
     /// Syncs are ignored for files and directories whose path contains this string.
     NoSyncOf(&'static str),
@@ -159,7 +159,7 @@ impl Run<'_> {
         self.disk.close_all();
     }
 
-    /// Applies one call. Returns whether the possible or required state after a power cut may have changed.
+    /// Replays one system call. Returns whether it may have changed which data can or must survive a power cut.
     fn apply(&mut self, call: &Call, step: &mut String) -> Result<bool, String> {
         if let Call::Failed { .. } = call {
             self.promises.may_fail = true;

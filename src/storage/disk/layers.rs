@@ -13,7 +13,7 @@ use crate::storage::{Frozen, Space, StoreError};
 pub(super) struct Layers {
     /// The memtable of the WAL segment that is being written.
     pub(crate) active: Memtable,
-    /// The id of the staged batch file at the start of the active segment, if any.
+    /// The id of the separate file of a large batch, if the active WAL segment starts with a reference to one.
     pub(crate) staged: Option<u64>,
     /// The memtables of sealed segments, oldest first.
     pub(crate) sealed: Vec<Arc<Sealed>>,
@@ -22,7 +22,7 @@ pub(super) struct Layers {
 /// A snapshot of one keyspace across the memtables and tables.
 pub(super) struct FrozenLayers {
     space: Space,
-    /// Newest first.
+    /// Snapshots of the memtables, newest first.
     memtables: Vec<Memtable>,
     tables: FrozenTables,
 }
@@ -122,7 +122,7 @@ impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Itera
 }
 
 impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<L, I> {
-    /// Takes the layers newest first.
+    /// Merges the memtable cursors `layers`, given newest first, with the table rows `stored`.
     pub(crate) fn new(layers: Vec<L>, mut stored: I) -> Self {
         Merged {
             layers,

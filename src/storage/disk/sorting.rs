@@ -12,9 +12,9 @@ use super::Shared;
 use super::layers::Layers;
 use crate::storage::segment;
 
-/// The number of queued bytes at which the sort thread is woken.
+/// The size of queued WAL frames at which the background thread is woken to insert their rows into the memtable.
 const WAKING_BYTES: usize = 128 << 10;
-/// Above this many queued bytes, the writer inserts the rows itself. This bounds the work left to readers.
+/// Above this many bytes of queued WAL frames, the writer inserts them into the memtable itself, to bound readers' work.
 const MOST_BYTES: usize = 1 << 20;
 
 /// The frames of the active segment whose rows are not in its memtable yet.
@@ -68,7 +68,7 @@ impl Shared {
         layers
     }
 
-    /// The body of the sort thread.
+    /// Runs the background thread that inserts the rows of queued WAL frames into the memtable.
     pub(super) fn sort_loop(&self) {
         loop {
             let mut stopping = self.stopping.lock();

@@ -267,7 +267,7 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
     });
     assert!(store.is_ready());
 
-    // With a flush thread, the waiting bounds the memory.
+    // With a flush thread, writes block until it catches up, which bounds the memtable size.
     let tmp = tempfile::tempdir().unwrap();
     let store = DiskStore::open(tmp.path(), options).unwrap();
     for n in 0..600u32 {

@@ -13,7 +13,7 @@ pub(super) struct Branch<T> {
     parts: Vec<Arc<T>>,
 }
 
-/// A node of the tree that has a first key.
+/// A B+ tree node that can report its smallest key.
 pub(super) trait Begins {
     /// Returns the smallest key in the node.
     fn first(&self) -> Option<&[u8]>;
@@ -63,7 +63,6 @@ impl<T: Begins + Clone> Branch<T> {
         branch
     }
 
-    /// Returns the number of children.
     pub(crate) fn len(&self) -> usize {
         self.parts.len()
     }
@@ -73,7 +72,6 @@ impl<T: Begins + Clone> Branch<T> {
         &self.parts
     }
 
-    /// Returns the child at index `at`.
     pub(crate) fn part(&self, at: usize) -> Option<&Arc<T>> {
         self.parts.get(at)
     }
@@ -83,7 +81,6 @@ impl<T: Begins + Clone> Branch<T> {
         self.parts.get_mut(at).map(Arc::make_mut)
     }
 
-    /// Inserts a child at index `at`.
     pub(crate) fn insert(&mut self, at: usize, part: T) {
         self.parts.insert(at, Arc::new(part));
         self.numbers.insert(at, 0);

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// An abbreviated key: eight bytes of the key, zero-padded, as a big-endian integer.
 pub(super) type Number = u64;
 
-/// The size of a [`Number`]. A shorter common prefix is not worth skipping.
+/// The size of an abbreviated key in bytes, and the minimum length of a common key prefix that is worth skipping.
 const BYTES: usize = size_of::<Number>();
 
 /// The common prefix that is skipped when abbreviating a node's keys.
@@ -86,7 +86,7 @@ pub(super) trait Neighbours {
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
-        // Ties are rare, except where a node mixes rows of a large collection with other keys.
+        // Abbreviated keys are rarely equal, except where a tree node mixes rows of a large collection with other keys.
         let alike = if rest.get(1) == Some(&number) {
             rest.partition_point(|other| *other == number)
         } else {

@@ -92,7 +92,6 @@ impl Leaf {
             .map_or(0, |(first, last)| u64::from(first ^ last))
     }
 
-    /// Replaces the row at position `at`.
     pub(crate) fn replace(&mut self, at: usize, row: Row) {
         let place = self.places.get(at).copied().map(usize::from);
         if let Some(old) = place.and_then(|place| self.rows.get_mut(place)) {

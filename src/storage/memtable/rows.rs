@@ -83,7 +83,7 @@ impl Rows {
 #[derive(Debug, Default)]
 pub(in crate::storage) struct RowsBack {
     groups: Vec<Arc<Group>>,
-    /// The start of the range, as leaf and row indexes in the first group.
+    /// The start of the range: (leaf index, row index) within the first inner node in `groups`.
     first: (usize, usize),
     /// The index of the current leaf in the last of `groups`.
     leaf: usize,

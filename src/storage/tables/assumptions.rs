@@ -50,7 +50,7 @@ fn merge(tree: &Keyspace, table_bytes: u64) -> bool {
     tree.tree.current_version().id() != before
 }
 
-/// `manifest` and the run limits in `merging` rely on this behaviour.
+/// This fjall defect is the reason for repairing manifests (`manifest`) and for limiting level 0 runs (`merging`).
 #[test]
 fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     let tmp = quick_dir();
@@ -67,7 +67,7 @@ fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     ));
 }
 
-/// `compression` relies on this behaviour.
+/// Because of this fjall behaviour, the `compression` module rewrites the stored policy of old keyspaces.
 #[test]
 fn ingested_tables_use_the_level_1_compression_set_at_keyspace_creation() {
     use CompressionType::{Lz4, None};
@@ -89,7 +89,7 @@ fn ingested_tables_use_the_level_1_compression_set_at_keyspace_creation() {
     }
 }
 
-/// `Tables::snapshot` and `count_stale` rely on this behaviour.
+/// Snapshot reads (`Tables::snapshot`) and the estimate of obsolete data (`count_stale`) rely on this fjall behaviour.
 #[test]
 fn an_ingestion_has_one_new_sequence_number_which_older_snapshots_do_not_see() {
     let tmp = quick_dir();
@@ -112,7 +112,7 @@ fn an_ingestion_has_one_new_sequence_number_which_older_snapshots_do_not_see() {
     assert_eq!(values(&db.snapshot()), [key(2), key(2)]);
 }
 
-/// `Change::check` and `bounds` rely on this behaviour.
+/// Key validation (`Change::check`) and the truncation of range bounds (`bounds`) rely on these fjall limits.
 #[test]
 fn keys_must_ascend_and_have_1_to_65535_bytes() {
     let takes = |keys: &[Vec<u8>]| {
@@ -126,7 +126,7 @@ fn keys_must_ascend_and_have_1_to_65535_bytes() {
     assert!(!takes(&[vec![2], vec![1]]) && !takes(&[vec![1], vec![1]]));
 }
 
-/// `Stale::of` and `overlap` rely on this behaviour.
+/// The estimates of obsolete data (`Stale::of`) and of compaction space (`overlap`) rely on these fjall statistics.
 #[test]
 fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
     let tmp = quick_dir();
@@ -148,7 +148,7 @@ fn item_count_includes_tombstones_and_blocks_are_sized_before_compression() {
     assert_eq!(tree.disk_space(), table.file_size);
 }
 
-/// `drop_tables` and `Tables::confirm` rely on this behaviour.
+/// Dropping compacted tables (`drop_tables`) and forcing a manifest rewrite (`Tables::confirm`) rely on this fjall behaviour.
 #[test]
 fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     let tmp = quick_dir();
@@ -164,7 +164,7 @@ fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     assert_eq!(tree.len().unwrap(), 10);
 }
 
-/// `forget_lists` relies on this behaviour.
+/// The deletion of obsolete table files (`forget_lists`) relies on this fjall behaviour.
 #[test]
 fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs() {
     let tmp = quick_dir();
@@ -191,9 +191,9 @@ fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs()
     assert_eq!(files_left(), (0, false));
 }
 
-/// For `space_to_merge`.
+/// The estimate of a merge's temporary disk space (`space_to_merge`) relies on this fjall behaviour.
 #[test]
-fn level_0_merges_into_the_last_level_only_while_it_is_below_eight_table_sizes() {
+fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
     for (rows, is_merged_with) in [(100, true), (140, false)] {
         let tmp = quick_dir();
         let (_db, tree) = open(tmp.path());
@@ -212,7 +212,7 @@ fn level_0_merges_into_the_last_level_only_while_it_is_below_eight_table_sizes()
     }
 }
 
-/// For `space_to_merge` and `table_size`.
+/// The estimate of a merge's disk space (`space_to_merge`) and the target table size (`table_size`) rely on this behaviour.
 #[test]
 fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size() {
     let tmp = quick_dir();
@@ -231,7 +231,7 @@ fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size
     assert!(merge(&tree, large / 49) && runs(&tree) == usize::from(UNMERGED));
 }
 
-/// `check_files` and `manifest::prepare` guard against this behaviour.
+/// fjall would silently lose data here, so `check_files` and `manifest::prepare` check for missing files before it opens.
 #[test]
 fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database() {
     for missing in ["keyspaces/1/current", "keyspaces/0/current", ""] {

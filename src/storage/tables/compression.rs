@@ -9,13 +9,13 @@ use std::path::Path;
 use ::fjall::config::CompressionPolicy;
 use ::fjall::{AbstractTree, AnyTree, CompressionType, Error, Keyspace, SeqNo};
 
-/// The policy of versions up to 0.2.
+/// The per-level compression policy of redynamo 0.2 and earlier.
 pub(super) const FORMER: [CompressionType; 3] = [
     CompressionType::None,
     CompressionType::None,
     CompressionType::Lz4,
 ];
-/// The 0.2 policy in fjall's encoding: the number of levels, then one byte per level.
+/// The compression policy of redynamo 0.2 in fjall's encoding: the number of levels, then one byte per level.
 const FORMER_ENCODED: [u8; 4] = [3, 0, 0, 1];
 /// lz4 on all levels, as fjall stores it.
 const ENCODED: [u8; 2] = [1, 1];
@@ -34,7 +34,7 @@ pub(super) fn is_outdated(tree: &Keyspace) -> bool {
 
 /// Atomically replaces the 0.2 compression policy in all keyspaces. The database in `rows` must be closed.
 pub(super) fn update(rows: &Path) -> Result<(), Error> {
-    // fjall does not export the type of a tree's configuration.
+    // Infers the type of a tree's configuration from an accessor, since fjall does not export that type.
     fn default_of<T: Default>(_: fn(&AnyTree) -> &T) -> T {
         T::default()
     }

@@ -8,7 +8,8 @@
 //! table entry            id 8 · 0 · xxh3 of its file 16 · sequence number 8
 //! ```
 //!
-//! lsm-tree writes these checksums but never verifies them, so a flipped bit in a manifest could hide rows or resurrect old ones.
+//! lsm-tree writes checksums of manifests and table files but never verifies them, so a flipped bit in a manifest could hide rows
+//! or resurrect old ones.
 //!
 //! Integers are little-endian. If a level has more than 255 runs, lsm-tree writes them all but truncates their count to one byte,
 //! and cannot read the manifest back. Versions up to 0.2 can produce such a manifest. It is repaired by spreading its runs over
@@ -214,7 +215,7 @@ fn tables_section(list: &[u8]) -> Option<Range<usize>> {
     None
 }
 
-/// Parses a manifest's runs. Returns how many the overflowed one-byte count omits, and all runs.
+/// Parses a manifest's sorted runs. Returns (the number missing from level 0's overflowed one-byte count, all runs).
 fn all_runs(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     let mut uncounted = (0..=section.len() / TABLE_BYTES).step_by(MOST_RUNS + 1);
     uncounted.find_map(|more| Some((more, read_runs(section, more)?)))
@@ -235,7 +236,7 @@ fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
     (usize::from(levels) == LEVELS && section.is_empty()).then_some(runs)
 }
 
-/// Re-encodes the section with the runs packed into the deepest levels, preserving their order and the section's length.
+/// Encodes a manifest's table list with `runs` packed into the deepest levels, preserving their order and the encoded length.
 fn spread(runs: &[&[u8]]) -> Option<Vec<u8>> {
     let levels = runs.rchunks(MOST_RUNS).rev();
     let mut section = vec![LEVELS as u8];

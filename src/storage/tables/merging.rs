@@ -5,7 +5,7 @@
 //! | level 0 runs | effect |
 //! |---|---|
 //! | [`UNMERGED`] | the runs are merged if there is enough disk space |
-//! | [`RUNS_BEHIND`] | flushes wait for the merge; if it cannot run, they continue and copying compaction, which needs less space, starts |
+//! | [`RUNS_BEHIND`] | flushes wait for the merge; if it lacks space, they continue and live rows are copied to a second tree |
 //! | [`RUNS_CONGESTED`] | there is no space for either; the store asks callers to stop writing |
 //! | [`RUNS_FULL`] | flushes, and eventually writes, block until space is available |
 
@@ -23,10 +23,10 @@ use super::{Space, Tables};
 pub(super) const UNMERGED: u8 = 8;
 pub(super) const RUNS_BEHIND: usize = 24;
 pub(super) const RUNS_CONGESTED: usize = 128;
-/// The run count at which flushes stop. It leaves a few runs spare for copying compaction.
+/// The number of level 0 runs at which flushes stop. It is below the manifest's limit, since compaction may add a few runs.
 pub(super) const RUNS_FULL: usize = MOST_RUNS - 5;
 
-/// Below this much free space, copying compaction pauses until readers release the tables that it has dropped.
+/// Below this much free space, compaction stops copying rows until readers release the obsolete tables that they pin.
 const ROOM_FOR_READERS: u64 = 256 << 20;
 
 impl Tables {
@@ -156,7 +156,7 @@ impl Tables {
                 tree.tree
                     .compact(leveled(self.table_size(tree, capacity)), unseen)?;
             }
-            // Small keyspaces have no copying compaction, so fall back to a major compaction.
+            // Small keyspaces have no second LSM tree to copy their live rows into, so fall back to a major compaction.
             if is_due && !changed() && second_name(space).is_none() && bytes <= capacity.free / 2 {
                 tree.major_compact()?;
             }
@@ -176,8 +176,8 @@ impl Tables {
         let mut levels = version.iter_levels().enumerate().skip(1);
         let next = levels.find(|(_, level)| !level.is_empty());
         let merged_with = next.map_or(0, |(number, level)| {
-            // Bound the next level's contribution. A full last level is not merged into, and any other level is first merged
-            // downwards if it exceeds its limit by more than level 0 does.
+            // Bound the bytes that a level 0 merge rewrites in the next non-empty level. lsm-tree does not merge into a full last
+            // level, and first compacts any other level that is further over its size limit than level 0.
             let is_last = number + 1 == version.level_count();
             let unmerged = if is_last {
                 0

@@ -9,12 +9,13 @@
 //! source tree: the rows from the split key on, and earlier tables that wait to be dropped
 //! ```
 //!
-//! Each step copies the next rows to the target tree, durably advances the split key, and drops the source tables that lie
-//! entirely before it. Only rows of tables that span the split key exist twice, so this [`overlap`] is all the extra space
-//! needed. After the last row, the trees swap roles. Concurrent reads and writes choose their tree by the split key.
+//! Each iteration copies the next live rows from the source LSM tree to the target tree, durably advances the split key that
+//! divides the two, and drops the source tables that lie entirely before it. Only rows of tables that span the split key exist
+//! twice, so this [`overlap`] is all the extra space needed. After the last row, the trees swap roles. Concurrent reads and
+//! writes choose their tree by the split key.
 //!
-//! A crash before the split key is written leaves rows beyond that key in the target tree. They are dropped when the store is
-//! opened, before any merge can include them.
+//! A crash after rows are copied but before that progress is recorded leaves stray copies in the target tree. They are dropped
+//! when the store is opened, before any merge can include them.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::base::codec::{Reader, put_bytes};
 
 /// The maximum bytes copied per compaction step. Flushes wait while a step runs.
 const STEP_BYTES: u64 = 16 << 20;
-/// The minimum free disk space for copying compaction.
+/// The minimum free disk space for compacting a keyspace by copying its live rows to its other LSM tree.
 pub(super) const LEAST_ROOM: u64 = 1 << 20;
 
 /// For each keyspace: how its keys are split between its two LSM trees.
@@ -42,9 +43,9 @@ pub(super) struct Cuts([Cut; Space::ALL.len()]);
 /// How the keys of one keyspace are split between its two LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Cut {
-    /// The index of the source tree, which holds all rows unless a copying compaction is in progress.
+    /// The index (0 or 1) of the LSM tree that holds all rows, except those that a running compaction has copied to the other.
     from: usize,
-    /// The split key. Rows before it have been copied to the other tree.
+    /// Compaction has copied the rows before this key to the keyspace's other LSM tree.
     until: Bytes,
 }
 
@@ -61,8 +62,8 @@ pub(super) fn second_name(space: Space) -> Option<&'static str> {
     }
 }
 
-/// Returns an upper bound on the extra disk space for copying a tree: the largest table of each run, since the split key falls in
-/// one table per run. Tombstones are not copied.
+/// Returns an upper bound on the extra disk space for copying a tree's live rows in key order: the largest table of each sorted
+/// run, since each table is deleted as soon as it is fully copied. Tombstones are not copied.
 pub(super) fn overlap(tree: &Keyspace) -> u64 {
     let version = tree.tree.current_version();
     let runs = version.iter_levels().flat_map(|level| level.iter());
@@ -114,9 +115,9 @@ impl Cuts {
         out
     }
 
-    /// Decodes the output of [`Cuts::encoded`]; `None` if it is invalid.
+    /// Decodes how each keyspace is split between its two LSM trees; `None` if the bytes are invalid.
     fn decode(raw: Bytes) -> Option<Cuts> {
-        // Older formats store an empty flush position under this key.
+        // Older data formats store a zero WAL position in this row, and keep all rows in each keyspace's first tree.
         if raw[..] == encode_marker(Marker::default()) {
             return Some(Cuts::default());
         }
@@ -145,7 +146,7 @@ impl Cut {
 }
 
 impl Tables {
-    /// Loads the split keys, drops tables left by an interrupted copying compaction, and estimates the obsolete bytes.
+    /// Restores compaction state at startup: loads its progress, drops copies left by a crash, and estimates the obsolete bytes.
     pub(super) fn take_up_moving(&self) -> Result<(), Error> {
         let damaged = || {
             Error::Io(std::io::Error::new(
@@ -160,7 +161,8 @@ impl Tables {
         for space in Space::ALL {
             let cut = &cuts.0[space as usize];
             match second_name(space).filter(|name| self.db.keyspace_exists(name)) {
-                // Drop leftovers only if the second tree exists: otherwise both indexes refer to the tree with the live rows.
+                // Drop copies left by an interrupted compaction only if the second tree exists. Otherwise this would drop live
+                // rows.
                 Some(name) => {
                     self.open_second(space, name)?;
                     drop_tables(
@@ -186,15 +188,15 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns whether there is enough disk space to finish a copying compaction. An unfinished one would use up the space that
-    /// deletions need, and free none.
+    /// Returns whether there is enough disk space to copy all live rows of a keyspace to its other LSM tree. An unfinished copy
+    /// would use up the space that deletions need, and free none.
     pub(super) fn has_space_to_move(&self, space: Space, capacity: DiskCapacity) -> bool {
         let overlap: u64 = self.trees_of(space).map(overlap).sum();
         let needed = (overlap as f64 * self.live_share(space)) as u64;
         needed.saturating_add(LEAST_ROOM) <= capacity.free
     }
 
-    /// Returns whether a copying compaction of the keyspace is in progress.
+    /// Returns whether compaction is partway through copying the keyspace's live rows to its other LSM tree.
     pub(crate) fn is_moving(&self, space: Space) -> bool {
         !self.cuts.read().0[space as usize].until.is_empty()
     }
@@ -217,7 +219,7 @@ impl Tables {
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
-        // Keep the new tables small, since their size determines the extra space for the next copying compaction.
+        // Keep the new tables small: the next compaction needs enough temporary space to copy a whole table.
         let most = STEP_BYTES.min(free / 8).min(size / 64);
         let mut bytes = 0;
         let mut rows = Vec::new();
@@ -282,7 +284,7 @@ impl Tables {
     }
 
     /// Drops old manifests that no snapshot needs, which deletes the tables that only they list. fjall advances its garbage
-    /// collection watermark only on ingestion, so this first rewrites the split keys.
+    /// collection watermark only on ingestion, so this first rewrites a metadata row unchanged.
     pub(super) fn forget_lists(&self) -> Result<(), Error> {
         let cuts = self.cuts.read().clone();
         self.write_cuts(&cuts)?;
@@ -303,7 +305,7 @@ impl Tables {
 
     fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
         let tree = self.tree(Space::Node, 0);
-        // Compact here if needed: each call adds a run, and a long merge of another tree can make any number of calls.
+        // Compact the metadata tree here: each call adds a level 0 run, and the merge thread may be busy with another tree.
         if tree.tree.l0_run_count() >= super::merging::RUNS_BEHIND {
             tree.major_compact()?;
         }
@@ -329,7 +331,7 @@ mod tests {
     use crate::base::rng::Rng;
 
     #[test]
-    fn copying_compaction_preserves_rows_across_writes_merges_and_reopening() {
+    fn compaction_into_a_second_tree_keeps_rows_across_writes_merges_and_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let (mut dir, mut tables) = open(tmp.path());
         let mut rng = Rng::new(5);
@@ -395,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_copying_compaction_does_not_resurrect_deleted_rows() {
+    fn interrupted_compaction_does_not_resurrect_deleted_rows() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
         let rows = (0..200u8)
@@ -403,7 +405,7 @@ mod tests {
             .collect();
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap() && tables.is_moving(Space::Data));
-        // Simulate a crash after rows were copied but before the split key was written, then delete those rows.
+        // Simulate a crash after compaction copied rows but before it recorded its progress, then delete those rows.
         let other = tables.tree(Space::Data, 1);
         ingest(other, memtable(&rows).range(Space::Data, &[150], b""), None).unwrap();
         drop((tables, dir));
@@ -419,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_copying_compaction_makes_flushes_fail_until_reopening() {
+    fn failed_compaction_makes_flushes_fail_until_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let (dir, tables) = open(tmp.path());
         let rows = (0..200u8)
@@ -427,7 +429,7 @@ mod tests {
             .collect();
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
-        // Let the copy succeed but the write of the split key fail.
+        // Let compaction copy the rows but fail to record its progress.
         let lists = tables.tree(Space::Node, 0).path().join("tables");
         let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();
@@ -441,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn copying_compaction_reclaims_the_disk_space_of_deleted_rows() {
+    fn compaction_reclaims_the_disk_space_of_deleted_rows() {
         let tmp = tempfile::tempdir().unwrap();
         let (_dir, tables) = open(tmp.path());
         let mut rng = Rng::new(9);
@@ -495,7 +497,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_key_encoding_round_trips(from in 0usize..2, until: Vec<u8>) {
+        fn compaction_progress_encoding_round_trips(from in 0usize..2, until: Vec<u8>) {
             let mut cuts = Cuts::default();
             cuts.0[Space::Hints as usize] = Cut { from, until: until.into() };
             prop_assert_eq!(Cuts::decode(cuts.encoded().into()), Some(cuts));

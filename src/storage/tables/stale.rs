@@ -10,7 +10,7 @@ use super::moving::second_name;
 use super::{Space, Tables};
 use crate::base::rng::Rng;
 
-/// Below this many stale bytes, a copying compaction is not worthwhile, whatever their share of the data.
+/// The minimum bytes of overwritten or deleted rows for which rewriting a keyspace is worthwhile.
 const WORTHLESS: u64 = 1 << 20;
 /// The approximate minimum number of rows sampled from a memtable.
 const SAMPLES: usize = 64;
@@ -48,12 +48,12 @@ impl Stale {
         stale
     }
 
-    /// Resets the estimate when a copying compaction starts, since it will drop all stale rows.
+    /// Resets the estimate of obsolete bytes when a full rewrite of the keyspace starts, since that drops all obsolete rows.
     pub(crate) fn clear(&mut self) {
         self.bytes = 0;
     }
 
-    /// Lowers the estimate after a merge has freed `bytes` on disk.
+    /// Lowers the estimate of obsolete data after a merge has freed `bytes` on disk.
     pub(crate) fn shrink(&mut self, bytes: u64) {
         let before_compression = (bytes as f64 / self.ratio()) as u64;
         self.bytes = self.bytes.saturating_sub(before_compression);
@@ -88,7 +88,7 @@ impl Tables {
         let stored: u64 = self.trees_of(space).map(ingested).sum();
         let mut stale = self.stale[space as usize].lock();
         stale.bytes = stale.bytes.saturating_add(replaced);
-        // `stored` is 0 if a merge has already consumed the new table.
+        // Skip the compression ratio update if a merge has already consumed the new table, whose size then reads as 0.
         if stored > 0 {
             stale.written = stale.written.saturating_add(written);
             stale.stored = stale.stored.saturating_add(stored);
@@ -109,8 +109,8 @@ impl Tables {
         })
     }
 
-    /// Returns whether the stale bytes, plus `more`, justify a copying compaction. The threshold is lower with little free space,
-    /// and higher in a `busy` store, where merges also reclaim space.
+    /// Returns whether a keyspace's obsolete bytes, plus `more` bytes, justify rewriting all its live rows. The threshold is
+    /// lower with little free space, and higher in a `busy` store, where merges also reclaim space.
     pub(crate) fn is_stale(
         &self,
         space: Space,
@@ -123,8 +123,8 @@ impl Tables {
         }
         let stale = *self.stale[space as usize].lock();
         let bytes = stale.bytes.saturating_add(more);
-        // Use a high threshold while space is plentiful: merges drop most stale rows anyway, and a copying compaction rewrites
-        // all live rows.
+        // Tolerate much obsolete data while space is plentiful: merges drop most of it anyway, and reclaiming the rest means
+        // rewriting all live rows.
         let enough = self.stored(space).min(capacity.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
         if capacity.is_short() {

@@ -16,7 +16,7 @@ use crate::base::rng::Rng;
 
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Room for steps of 128 KB.
+/// So little free disk space that compaction copies only 128 KB at a time.
 pub(crate) const LITTLE: DiskCapacity = DiskCapacity {
     free: LEAST_ROOM,
     size: 1 << 30,
@@ -257,7 +257,7 @@ fn compaction_on_a_nearly_full_disk_waits_for_a_reader_that_pins_old_tables() {
 }
 
 #[test]
-fn copying_compaction_starts_only_with_enough_disk_space_to_finish() {
+fn full_compaction_starts_only_with_enough_disk_space_to_finish() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
     // Write a single table, which can be dropped only after all its rows have been copied.
@@ -277,7 +277,7 @@ fn copying_compaction_starts_only_with_enough_disk_space_to_finish() {
 }
 
 #[test]
-fn overwriting_few_compressed_rows_does_not_trigger_copying_compaction() {
+fn overwriting_few_compressed_rows_does_not_trigger_a_full_compaction() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());
     let rewrite = |rows| flush(&tables, (0..rows).map(|n| (key(n), Some(document(n)))));
@@ -320,7 +320,7 @@ fn flushes_on_a_full_disk_stop_before_the_manifest_overflows_and_resume_later() 
 }
 
 #[test]
-fn copying_compaction_takes_over_when_a_merge_lacks_disk_space() {
+fn rows_are_compacted_incrementally_when_a_leveled_merge_lacks_disk_space() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
     let rows = |numbers: std::ops::Range<u64>| numbers.map(|n| (key(n), Some(noise(n, 1_000))));

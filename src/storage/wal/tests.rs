@@ -117,7 +117,7 @@ fn rotation_works_with_and_without_a_precreated_segment() {
     rotate(&wal);
     append(&wal, 1..2);
 
-    // A rotation overtakes the creation of the next spare.
+    // The WAL switches to a new segment while the file of a precreated one is still being written.
     let late = wal.reserve_spare().unwrap();
     rotate(&wal);
     wal.create_spare(late).unwrap();

@@ -179,7 +179,7 @@ fn migrate_honours_tls_cluster_even_in_scripts_and_transactions() {
 }
 
 #[test]
-fn a_stream_that_was_trimmed_to_nothing_is_dumped() {
+fn dump_supports_a_stream_emptied_by_trimming() {
     let cluster = Cluster::of(1, &[]);
     let mut wire = cluster.nodes[0].wire();
     wire.say("XADD k 1 f v");

@@ -415,7 +415,7 @@ fn a_source_may_be_named_by_host_and_port() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_importer_warns_that_wait_counts_it_and_reports_an_expired_backlog() {
+fn the_importer_warns_that_it_counts_as_a_replica_and_reports_an_expired_backlog() {
     let source = Redis::start(&["--repl-backlog-ttl", "1"]);
     let target = Cluster::of(1, &[]);
     let start = || Importer::start(&source.url(), &target.nodes[0], "");

@@ -83,7 +83,7 @@ const RIGHT: Rules = Rules {
 };
 
 #[test]
-fn every_increment_counts_once() {
+fn every_counter_increment_is_applied_exactly_once() {
     holds("counter", 400, |seed| count(seed, RIGHT));
     holds("counter, clears", 400, |seed| {
         count(

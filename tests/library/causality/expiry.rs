@@ -459,7 +459,7 @@ fn an_expire_concurrent_with_del_does_not_affect_the_next_value() {
 }
 
 #[test]
-fn a_recreated_counter_must_supersede_a_leftover_expiry() {
+fn a_recreated_counter_does_not_inherit_the_ttl_of_the_deleted_one() {
     let (mut one, mut other) = (Replica::new(0), Replica::new(1));
     increment(&mut one, 5, Vec::new(), 1);
     other.sync_from(&one);
@@ -538,7 +538,7 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
 }
 
 #[test]
-fn a_passed_deadline_does_not_hide_later_writes() {
+fn an_elapsed_ttl_does_not_hide_later_writes_to_the_key() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::at(now));
         let has_passed = deadline.hides(Stamp::at(50), now);

@@ -9,7 +9,7 @@ use super::seeds::{Outcome, holds, is_caught};
 use super::world::{Ghost, Replica, Row, Snapshot, below, broadcast, converge, other, pair, take};
 
 #[test]
-fn nothing_is_lost_or_resurrected_by_a_lossy_network_and_stale_interleaved_syncs() {
+fn message_loss_and_interleaved_syncs_neither_lose_nor_resurrect_data() {
     holds("lossy network", 400, lossy_network);
 }
 

@@ -109,8 +109,7 @@ impl RowEditor<'_> {
         })
     }
 
-    /// Drops a key's range tombstones, once every owner is known to have seen the dots that they
-    /// name.
+    /// Removes the range tombstones `dots` from a key's head row. Every owner must have seen the versions that they delete.
     pub(crate) fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         let at = self.locate_row(head.clone())?;
         let row = &mut self.set.rows[at];
@@ -130,7 +129,7 @@ impl RowEditor<'_> {
         Ok(self.known_of(key)?.parts().into())
     }
 
-    /// Returns a key's head row and summaries. This read does not affect [`Draft::is_conditional`].
+    /// Returns a key's head row and summaries, without marking the command as dependent on the data that it read.
     pub(in crate::model::draft) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         let at = self.locate(key)?;
         let head = &self.set.rows[at];

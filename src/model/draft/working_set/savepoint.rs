@@ -32,7 +32,7 @@ struct SavedRow {
 /// A key's state before and after a command.
 #[derive(Debug, Clone)]
 pub struct Became {
-    /// Its head row's name.
+    /// The encoded key of the head row.
     pub head: Bytes,
     /// The head row and key summary before the command.
     pub before: Arc<Cell>,
@@ -81,7 +81,7 @@ impl Became {
         rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
-    /// Counts the rows matching `is_meant` that were added (if `came`) or removed (otherwise).
+    /// Counts the rows that the command added (if `came` is true) or removed, among those that the filter accepts.
     pub fn count(&self, now: u64, came: bool, is_meant: impl Fn(Tag, &[u8]) -> bool) -> usize {
         let shows = |cell: &Cell| Visible::of(cell.versions(), now).is_some();
         let meant = self

@@ -28,11 +28,11 @@ pub(super) const LONGEST_NAME: usize = u16::MAX as usize;
 /// The cached ranges of one key's element rows.
 #[derive(Debug)]
 pub(super) struct CachedRows {
-    /// The lowest piece, whose lower bound is the empty name.
+    /// The first block of cached rows. Its lower bound is the empty name.
     first: Piece,
     others: BTreeMap<LowerBound, Piece>,
     weight: usize,
-    /// The CLOCK eviction hand: the piece that was examined last.
+    /// The CLOCK eviction hand: the lower bound of the block of rows that was examined last.
     hand: Option<Box<LowerBound>>,
 }
 
@@ -151,7 +151,7 @@ impl CachedRows {
         WalkEnd::Complete
     }
 
-    /// Like [`CachedRows::walk_up`], in descending order.
+    /// Calls `each` with the rows of `[from, to)` in descending order, until it returns false.
     pub(crate) fn walk_down(
         &self,
         from: &[u8],
@@ -182,7 +182,7 @@ impl CachedRows {
         WalkEnd::Complete
     }
 
-    /// Evicts the next piece, unless it was used since the previous eviction pass. Returns false at the end of a pass.
+    /// Evicts the next block of rows, unless it was used since the previous eviction pass. Returns false at the end of a pass.
     pub(crate) fn evict_next(&mut self) -> bool {
         let next = match self.hand.take() {
             None => Some(LowerBound::of(b"")),
@@ -215,7 +215,7 @@ impl CachedRows {
         }
     }
 
-    /// Returns the piece that contains `name`, then all lower pieces in descending order.
+    /// Returns the block of cached rows that covers `name`, then all lower blocks in descending order.
     fn pieces_down_from<'s>(
         &'s self,
         name: &LowerBound,
@@ -227,7 +227,7 @@ impl CachedRows {
             .chain([&self.first])
     }
 
-    /// Modifies the piece that contains `name`, then splits the piece if it is too large or drops it if it is redundant.
+    /// Modifies the block of cached rows that covers `name`, then splits the block if too large or drops it if redundant.
     fn change<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Piece) -> T) -> T {
         let name = LowerBound::of(name);
         let piece = self

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The maximum (entries, bytes) of a piece; a larger piece is split.
+/// The maximum (entries, bytes) in one block of cached rows; a larger block is split.
 const MOST: (usize, usize) = if cfg!(test) { (6, 200) } else { (64, 4096) };
 
 /// A sorted run of cache entries. The first entry's name is the run's lower bound.
@@ -100,7 +100,7 @@ impl Piece {
         &self.bytes[place.start as usize..][..place.name_len.into()]
     }
 
-    /// Recomputes the common prefix of the names, and each entry's search hint.
+    /// Recomputes the common prefix of the row names, and the four following bytes that each entry keeps for fast search.
     fn renew_hints(&mut self) {
         let (first, last) = (self.entry(0).name, self.entry(self.len() - 1).name);
         self.common = first.iter().zip(last).take_while(|(a, b)| a == b).count() as u16;
@@ -109,7 +109,7 @@ impl Piece {
         }
     }
 
-    /// Returns whether the piece consists of a single interval and holds no row.
+    /// Returns whether this block holds no row, only the entry for its lower bound.
     pub(crate) fn is_bare(&self) -> bool {
         matches!(self.places[..], [Place { value_len: 0, .. }])
     }
@@ -174,7 +174,7 @@ impl Piece {
         Some(upper)
     }
 
-    /// Ensures that an interval begins at `name`, and returns its index.
+    /// Ensures that a cache entry begins at `name`, splitting the enclosing interval if necessary. Returns the entry's index.
     fn cut(&mut self, name: &[u8]) -> usize {
         let (at, is_there) = self.find(name);
         if is_there {

@@ -187,7 +187,7 @@ impl RegionRows<'_> {
         (rows, end.unwrap_or(WalkEnd::Unknown(Vec::new())))
     }
 
-    /// Like [`RegionRows::stored`], but caches the visible rows, and some that follow them.
+    /// Reads a range from the store and the commit queue, and caches the visible rows and some that follow them.
     fn read_through(
         &self,
         head: &Cell,

@@ -30,7 +30,8 @@ impl HeldLeases {
         doubtful
     }
 
-    /// Returns whether an unconfirmed region must count as stale: its quorums are strict, or a later term is known.
+    /// Returns whether a region whose term owners did not confirm counts as stale: its quorums are strict, or a later term is
+    /// known.
     pub(in crate::replication) fn is_doubtful(
         &self,
         region: Region,

@@ -15,7 +15,7 @@ use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
 use crate::peer::{Request, Response, TermRequest};
 
-/// A write that its replicas may still be fetching, until this is dropped.
+/// A guard that marks a large write as still being fetched by replicas, which delays a new coordinator's takeover.
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
 
 impl HeldTerms {
@@ -27,7 +27,8 @@ impl HeldTerms {
 
     /// Returns the partitions in which this node is replicating or may be evaluating a large write, with their latest terms.
     pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
-        // Check the held keys first, since a write is registered before its keys are released.
+        // Check for reserved keys before registered writes: a large write registers before it releases its keys, so none is
+        // missed.
         let has_some = |at: &&Partition| {
             self.core.replica.long_work().holds_in(**at)
                 || self.with(**at, |place| place.slow_writes) > Some(0)

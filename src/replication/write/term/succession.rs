@@ -34,9 +34,10 @@ impl HeldTerms {
         }
     }
 
-    /// Learns the terms that this node may have granted and forgotten, and says whether enough of `peers` answered.
+    /// Fetches from `peers` the terms that this node may have granted before it lost data. Returns whether enough responded.
     ///
-    /// N − W other owners know each such term, so any W others include one of them. If W = N only a fence needs grants.
+    /// A term that this node granted is known to N − W other owners, so asking any W others finds it. If W = N, terms need grants
+    /// only for storing a fence.
     pub(crate) async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
         let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;

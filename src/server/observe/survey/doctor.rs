@@ -23,7 +23,7 @@ pub(super) const ALIKE: [&str; 11] = [
     "backup-schedule",
 ];
 
-/// Files that the store and the links to other nodes need besides clients.
+/// The file descriptors needed for the store and peer links, in addition to those of clients.
 const OWN_FILES: f64 = 512.0;
 
 /// The default of `max-clock-skew-ms`, for a node that does not show its settings.

@@ -17,7 +17,8 @@ impl Own {
 }
 
 impl Survey {
-    /// Returns the most pessimistic report among the nodes that serve the most keys, and the number of nodes that serve fewer.
+    /// Returns the cluster's availability as seen by the nodes that can serve the most keys, choosing the report that tolerates
+    /// the fewest failures. Also returns the number of nodes that can serve fewer keys.
     pub(crate) fn availability(&self) -> Option<(Availability, usize)> {
         let all = || self.answered().filter_map(|(_, own)| own.availability());
         let keys = |it: &Availability| (it.writable, it.readable);

@@ -119,7 +119,7 @@ impl Role {
         }
     }
 
-    /// Token files are read each time, because Kubernetes replaces them.
+    /// Fetches temporary credentials for the role. Rereads token files each time, because Kubernetes rotates them.
     fn fetch(&self) -> Result<Issued, RoleError> {
         let issued = match &self.source {
             RoleSource::WebIdentity {
@@ -152,7 +152,7 @@ impl Role {
                 let request = self.agent.put(format!("{endpoint}/latest/api/token"));
                 let request = request.header("x-aws-ec2-metadata-token-ttl-seconds", "60");
                 let token = match text_of(request.send("")) {
-                    // IMDSv1 needs no token. In a container, the hop limit may drop the response that carries it.
+                    // Without an IMDSv2 token, fall back to IMDSv1. In a container, the hop limit may drop the token response.
                     Err(
                         RoleError::Refused {
                             status: 403..=405, ..

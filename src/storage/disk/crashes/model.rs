@@ -194,7 +194,7 @@ impl ModelDisk {
         self.try_apply(call).unwrap_or(false)
     }
 
-    /// Like `apply`, but returns `None` for a call on files outside the root.
+    /// Applies a system call and returns whether it changed anything; `None` if it concerns a file outside the modelled tree.
     fn try_apply(&mut self, call: &Call) -> Option<bool> {
         match call {
             Call::Open {

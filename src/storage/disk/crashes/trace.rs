@@ -78,7 +78,7 @@ impl Fault {
         } else {
             0
         };
-        // Fail the first process early, while it creates or migrates the directory.
+        // Pick the first call to fail. Without call counts from an earlier process, pick an early one, during directory setup.
         let first = spared + 1 + rng.below(count.map_or(100, |count| count.saturating_sub(spared)));
         let until = first + times - 1;
         Some(Fault(format!(

@@ -42,7 +42,7 @@ const OPTIONS: DiskOptions = DiskOptions {
     table_bytes: 1_000,
     compress: true,
 };
-/// A disk size at which copying compaction writes 8 KB at a time.
+/// A reported disk size so small that compaction copies only 8 KB at a time.
 const ROOM: DiskCapacity = DiskCapacity {
     free: 1 << 30,
     size: 512 << 10,
@@ -50,10 +50,10 @@ const ROOM: DiskCapacity = DiskCapacity {
 
 /// The key in the `node` keyspace that holds the number of the last commit.
 const COUNT: &[u8] = b"count";
-/// The number of commits between replacements of the blob.
+/// The workload replaces its single blob once in this many commits.
 const BLOB_EVERY: u64 = 6;
 const BLOB_BYTES: usize = 9_000;
-/// The number of initial commits that use only features of format 2.
+/// The number of initial commits that use only features of the old on-disk format 2, for testing migration.
 const FORMER_COMMITS: u64 = 4;
 
 /// The parameters of one child process.
@@ -307,7 +307,6 @@ pub(super) fn run(plan: &Plan) {
     Note::Done.say();
 }
 
-/// An open store.
 struct Session<'a> {
     plan: &'a Plan,
     store: DiskStore,

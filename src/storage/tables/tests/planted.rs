@@ -9,7 +9,7 @@ use crate::storage::tables::moving::second_name;
 enum Plant {
     /// Flushes ignore the limit on unmerged runs.
     FlushWithoutBound,
-    /// Copying compaction uses the 0.2 policy, which writes rows uncompressed.
+    /// Compaction uses the compression policy of version 0.2, which writes the copied rows uncompressed.
     MoveUnpacks,
 }
 
