@@ -98,7 +98,7 @@ impl Extended {
     /// Returns the sum, rounded to nearest with ties to even, or `None` for infinities of opposite signs.
     #[allow(
         clippy::should_implement_trait,
-        reason = "not total: there is no not-a-number to answer"
+        reason = "the operation can fail, since this type cannot represent NaN"
     )]
     pub(crate) fn add(self, other: Self) -> Option<Self> {
         use Magnitude::{Finite, Infinite};

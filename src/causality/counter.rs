@@ -23,7 +23,7 @@ use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 pub struct Seen {
     #[expect(
         clippy::box_collection,
-        reason = "nearly every value has seen no run, and values are many"
+        reason = "almost always empty, and the box keeps every value small"
     )]
     shares: Option<Box<Vec<(Dot, u64, i128)>>>,
 }

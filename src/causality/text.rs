@@ -270,7 +270,7 @@ impl Text {
         match form {
             WHOLE => Ok(Text::Whole(reader.bytes()?)),
             LENT => Ok(LargeText::Lent(Loan::read(reader)?).into()),
-            _ => Err(DecodeError::Unknown("form of a value")),
+            _ => Err(DecodeError::Unknown("value encoding")),
         }
     }
 }

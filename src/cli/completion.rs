@@ -29,7 +29,7 @@ pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
         }
         if idle == IDLE_CHECKS {
             return Err(io::Error::other(format!(
-                "{left} copies are not compared yet: 'redynamo status' shows which node is down or takes no writes"
+                "{left} copies are not compared yet, and the comparison has stalled: 'redynamo status' shows which node is down or takes no writes"
             )));
         }
         sleep(CHECK_INTERVAL).await;

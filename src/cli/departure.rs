@@ -100,7 +100,7 @@ pub(super) async fn wait_until_gone(
         }
         if let Some(down) = timer.overdue(&layout) {
             return Err(io::Error::other(format!(
-                "{name} is still a member, and may need {} to finish leaving: start the nodes that are down, or remove it",
+                "{name} is still a member, and may need {} to finish leaving: start the nodes that are down, or remove the leaving node with 'redynamo remove'",
                 down.join(", ")
             )));
         }

@@ -72,7 +72,7 @@ impl ExportOptions {
         let version = take_value(words, "--rdb-version").map(parse).transpose()?;
         if words.first().is_none_or(|word| word.starts_with("--")) {
             return Err(Refusal::Other(
-                "redynamo export: the file comes first, or - for the standard output".into(),
+                "redynamo export: the first argument must be the output file, or - for the standard output".into(),
             ));
         }
         Ok(ExportOptions {

@@ -77,7 +77,7 @@ impl Plan {
         for name in OWN {
             if first.get(&[name]).iter().any(|(_, text)| !text.is_empty()) {
                 return Err(Refusal::Other(format!(
-                    "redynamo local: {name} cannot be the same for every node"
+                    "redynamo local: {name} cannot be set, because each node needs a different value"
                 )));
             }
         }
@@ -411,7 +411,7 @@ impl<'p> Cluster<'p> {
             self.alive -= 1;
             self.report_exit(index, &status);
         }
-        Err("no node is left".to_owned())
+        Err("no node is left running".to_owned())
     }
 
     fn introduce(&self) {

@@ -387,7 +387,7 @@ impl Order {
                     (now, end) = (None, Followed::WaitsFor(down));
                 } else {
                     now.get_or_insert_with(|| {
-                        "Waiting for a node that is ready to begin the change".to_owned()
+                        "Waiting for a node that is ready to begin the layout change".to_owned()
                     });
                 }
             }

@@ -29,7 +29,7 @@ impl NodeUrl {
         match parse_url(rest) {
             Some((named, None | Some(0))) => Ok(Some(NodeUrl { tls, named })),
             Some(_) => Err(wrong(
-                "subcommands select no database: leave it out of the URL",
+                "subcommands select no database: leave the database number out of the URL",
             )),
             None => Err(wrong(URL_FORM)),
         }

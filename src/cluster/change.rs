@@ -230,7 +230,7 @@ impl LayoutChange {
             let step = match reader.u8()? {
                 1 => LayoutStep::Joint,
                 2 => LayoutStep::Flipped,
-                _ => return Err(DecodeError::Unknown("step of a change")),
+                _ => return Err(DecodeError::Unknown("step of a layout change")),
             };
             Ok((member, (reader.varint()?, step)))
         });

@@ -220,7 +220,9 @@ fn check(family: &Family, steps: &[Step]) -> Result<(), TestCaseError> {
         .take(2)
         .chain([TestReplica::new(9)]);
     for way in ways {
-        let mut side = sides.next().expect("as many sides as ways");
+        let mut side = sides
+            .next()
+            .expect("each way of running the command has its own side");
         way.into_iter().for_each(|news| side.receive(news));
         ends.push(side);
     }

@@ -8,8 +8,8 @@ use super::docs::commands;
 /// Renders `COMMANDS.md`. A test compares the result with the checked-in file.
 pub fn commands_markdown() -> String {
     let mut out = String::from(
-        "# Commands\n\nMade from the tables of commands; a test keeps it up to date. A version is that of the Redis that \
-         brought the command, or of this store for its own. `COMMAND DOCS name` returns the same, and redis-cli shows it \
+        "# Commands\n\nGenerated from the command tables; a test keeps it up to date. The version is the Redis release that \
+         introduced the command, or the redynamo release for redynamo's own commands. `COMMAND DOCS name` returns the same, and redis-cli shows it \
          while you type.\n",
     );
     for group in GROUPS {

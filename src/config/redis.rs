@@ -37,7 +37,7 @@ const SHUTDOWN: &[&str] = &["default", "save", "nosave", "now", "force"];
 /// Directives whose harmless value is accepted and whose other values are refused with a reason.
 pub(super) const REFUSED: &[Directive] = &[Directive {
     meaning: Meaning::Refused,
-    doc: "every node is the same here, none replicates another: use 'join host:peer-port' to make a cluster",
+    doc: "redynamo nodes have no master or replica roles: use 'join host:peer-port' to make a cluster",
     ..ignored("replicaof", SettingKind::Words(special::replica_of), "")
         .fixed()
         .alias("slaveof")

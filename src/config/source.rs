@@ -239,7 +239,7 @@ impl Loader {
                 return Err("modules of Redis cannot be loaded here".to_owned());
             }
             ("sentinel", _) => {
-                return Err("there is no sentinel mode: every node answers as one, see sentinel-port and sentinel-master-name".to_owned());
+                return Err("there is no sentinel mode: every node answers Sentinel commands; see sentinel-port and sentinel-master-name".to_owned());
             }
             _ => return Err(error::unknown(name)),
         }
@@ -265,7 +265,7 @@ impl Loader {
             match directive {
                 Some(directive) if value.starts_with("tcp://") && !directive.concealed => {
                     self.notes.push(format!(
-                        "{variable}={value} is a service link, not a setting: ignored"
+                        "{variable}={value} is a service link from Kubernetes or Docker, not a setting: ignored"
                     ));
                 }
                 Some(directive) => statements.push(statement(directive.name)),

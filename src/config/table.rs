@@ -294,7 +294,7 @@ const NETWORK: &[Directive] = &[
         .doc("Dedicated port for Sentinel clients, usually 26379. 0: none; the client port also serves them."),
     ours("sentinel-master-name", SettingKind::Words(special::master_names), "", Live)
         .cluster_wide()
-        .doc("The names by which Sentinel clients know this cluster. Empty: mymaster, which only sentinel-port lists."),
+        .doc("Master names by which Sentinel clients know this cluster. Empty: mymaster, which is listed only to clients of sentinel-port."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
     ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
         .doc("Addresses to listen on for other nodes. Empty: same as bind if cluster-secret is set, else loopback only."),
@@ -334,10 +334,10 @@ const CLUSTER: &[Directive] = &[
         .doc("Name of the cluster. Nodes with a different cluster name are rejected."),
     ours("cluster-secret", SettingKind::Text, "", Live).concealed()
         .doc("Shared secret that authenticates nodes to each other. Required unless all nodes are on loopback."),
-    ours("cluster-secret-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret. It is read whenever this is set."),
+    ours("cluster-secret-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret. The file is read at startup and on each CONFIG SET of this setting."),
     ours("cluster-secret-alternate", SettingKind::Text, "", Live)
         .concealed()
-        .doc("A second secret that other nodes may have, while cluster-secret is being changed. Empty: none."),
+        .doc("A second secret accepted from other nodes, so that cluster-secret can be changed one node at a time. Empty: none."),
     ours("cluster-secret-alternate-file", SettingKind::Text, "", Live).doc("File that holds cluster-secret-alternate."),
     ours("zone", SettingKind::Text, "default", Fixed)
         .doc("Failure domain of this node (a rack, a data centre). Replicas are spread over zones."),
@@ -386,7 +386,7 @@ const QUORUMS: &[Directive] = &[
         .cluster_wide()
         .reload(Reload::StrictDatabases)
         .doc(
-        "Databases in which only a key's owners count for R and W, and no stand-ins: numbers, or all. Then locks and \
+        "Numbers of the databases, or all, in which only a key's owners count for R and W, and stand-ins do not. Then locks and \
          counters stay exact while nodes come and go, and writes fail where fewer than W owners are reachable.",
     ),
 ];
@@ -432,7 +432,7 @@ const DATA: &[Directive] = &[
     ours("dbfilename", SettingKind::Text, "dump.rdb", Protected)
         .doc("An RDB file in dir, which a new node loads if it founds a cluster. It is never written."),
     ours("appendonly", SettingKind::Bool, "no", Live)
-        .doc("Whether a node that founds a cluster loads Redis' AOF instead of its RDB file. Writes are stored either way."),
+        .doc("Whether a node that founds a cluster loads Redis' AOF instead of its RDB file. Has no effect on persistence: writes are always stored on disk."),
     ours("appendfilename", SettingKind::Text, "appendonly.aof", Fixed)
         .doc("Name of the Redis AOF to load at the first start."),
     ours("appenddirname", SettingKind::Text, "appendonlydir", Fixed)
@@ -455,24 +455,24 @@ const BACKUPS: &[Directive] = &[
     ours("backup-s3-region", SettingKind::Text, "", Fixed)
         .doc("Region of the bucket. Empty: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1."),
     ours("backup-s3-url-style", SettingKind::Choice(&["auto", "path", "virtual"]), "auto", Fixed)
-        .doc("Where the bucket's name goes: path, or virtual for the host name. auto: path if an endpoint is given."),
+        .doc("Whether S3 URLs have the bucket's name in the path (path) or in the host name (virtual). auto: path if an endpoint is given."),
     ours("backup-s3-access-key", SettingKind::Text, "", Live)
         .concealed()
         .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID with its secret and token, or the role of the pod or instance."),
     ours("backup-s3-secret-key", SettingKind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
     ours("backup-s3-secret-key-file", SettingKind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
-    ours("backup-s3-session-token", SettingKind::Text, "", Live).concealed().doc("Token of temporary credentials."),
+    ours("backup-s3-session-token", SettingKind::Text, "", Live).concealed().doc("Session token for S3, needed if the access key is temporary."),
     ours("backup-s3-ca-cert-file", SettingKind::Text, "", Fixed)
         .doc("Certificate authorities to trust for the S3 service. Empty: AWS_CA_BUNDLE, or those of the system."),
     ours("backup-s3-part-size", bytes(5 * MEBIBYTE, 1024 * MEBIBYTE), "16777216", Live)
-        .doc("Size of the parts of an upload. One is held in memory, and a node's file can have 10,000."),
+        .doc("Part size for multipart uploads to S3. One part is held in memory, and a node's backup file can have at most 10,000 parts."),
 ];
 
 const BACKGROUND: &[Directive] = &[
     ours("background-throttle", SettingKind::Bool, "yes", Live)
         .doc("Throttle background work (syncs, hints, clean-ups) while clients' commands are slow."),
     ours("background-limit-ms", int(0, 600_000), "0", Live).doc(
-        "Target p99 command latency in milliseconds. 0: twice the p99 without background work, relaxed to three times and at \
+        "Target p99 command latency in milliseconds; above it, background work is throttled. 0: twice the p99 without background work, relaxed to three times and at \
          least 10 ms while that work uses under a quarter of the CPUs.",
     ),
     ours("background-floor", bytes(1024, LONG), "1048576", Live)
@@ -480,7 +480,7 @@ const BACKGROUND: &[Directive] = &[
     ours("sync-interval-ms", int(100, 86_400_000), "10000", Fixed)
         .doc("Milliseconds within which each partition is compared with each of its other owners, if they are live."),
     ours("hint-limit", bytes(0, LONG), "1073741824", Live)
-        .doc("Maximum bytes of hints kept for unreachable owners; beyond it they are repaired by syncing whole regions."),
+        .doc("Maximum bytes of hints kept for unreachable owners; beyond it, an owner receives the writes that it missed through anti-entropy instead."),
 ];
 
 const CLIENTS: &[Directive] = &[
@@ -502,7 +502,7 @@ const CLIENTS: &[Directive] = &[
         .doc("Maximum number of keys that a node remembers for client-side caching; beyond that it invalidates some. 0: no limit."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .cluster_wide()
-        .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it."),
+        .doc("Number of stream entries that XADD and XTRIM remove at a time when trimming is approximate (~)."),
     ours("stream-idmp-duration", int(1, 86_400), "100", Live)
         .cluster_wide()
         .doc("Seconds for which a new stream detects duplicates from an idempotent producer; XCFGSET changes one stream."),
@@ -573,7 +573,7 @@ const CLIENTS: &[Directive] = &[
 const SECURITY: &[Directive] = &[
     ours("protected-mode", SettingKind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
     ours("requirepass", SettingKind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
-    ours("requirepass-file", SettingKind::Text, "", Live).doc("File that holds requirepass. It is read whenever this is set."),
+    ours("requirepass-file", SettingKind::Text, "", Live).doc("File that holds requirepass. The file is read at startup and on each CONFIG SET of this setting."),
     ours("sentinel-requirepass", SettingKind::Text, "", Live)
         .concealed()
         .doc("Password for sentinel-port, where users and requirepass do not apply. Empty: none."),
@@ -609,12 +609,12 @@ const TLS: &[Directive] = &[
         .doc("HTTPS on admin-port, which accepts the same values as cluster-port-tls. Certificates of clients are not asked for."),
     ours("tls-cert-file", SettingKind::Text, "", Live)
         .doc("This node's certificate and its chain, in PEM. All files for TLS are read again when they change."),
-    ours("tls-key-file", SettingKind::Text, "", Live).doc("The key of tls-cert-file, in PEM."),
+    ours("tls-key-file", SettingKind::Text, "", Live).doc("File that holds the private key for tls-cert-file, in PEM."),
     ours("tls-key-file-pass", SettingKind::Text, "", Live).concealed().doc("Password of tls-key-file, if that is encrypted."),
     ours("tls-key-file-pass-file", SettingKind::Text, "", Live).doc("File that holds tls-key-file-pass."),
     ours("tls-client-cert-file", SettingKind::Text, "", Live)
         .doc("The certificate that this node presents when it connects to another node. Empty: tls-cert-file."),
-    ours("tls-client-key-file", SettingKind::Text, "", Live).doc("The key of tls-client-cert-file."),
+    ours("tls-client-key-file", SettingKind::Text, "", Live).doc("File that holds the private key for tls-client-cert-file."),
     ours("tls-client-key-file-pass", SettingKind::Text, "", Live)
         .concealed()
         .doc("Password of tls-client-key-file, if that is encrypted."),
@@ -624,7 +624,7 @@ const TLS: &[Directive] = &[
     ours("tls-auth-clients", REQUIREMENT, "yes", Live)
         .doc("Whether clients must present a certificate: yes, no, optional (verified if presented)."),
     ours("tls-auth-clients-user", SettingKind::Choice(&["CN", "off"]), "off", Live)
-        .doc("CN: a client is logged in as the user that its certificate's common name names."),
+        .doc("CN: log a TLS client in as the ACL user whose name is its certificate's common name. off: no login by certificate."),
     ours("tls-protocols", SettingKind::Text, "", Live).doc("TLSv1.2, TLSv1.3, or both in quotes. Empty: both."),
     ours("tls-ciphersuites", SettingKind::Text, "", Live).doc("TLS 1.3 cipher suites, in OpenSSL notation. Empty: all."),
     ours("tls-ciphers", SettingKind::Text, "", Live)
@@ -632,7 +632,7 @@ const TLS: &[Directive] = &[
     ours("tls-prefer-server-ciphers", SettingKind::Bool, "no", Live)
         .doc("Prefer this node's cipher suite order to the client's."),
     ours("tls-session-caching", SettingKind::Bool, "yes", Live)
-        .doc("Let clients resume a session, which saves most of a handshake."),
+        .doc("Let clients resume a TLS session, which saves most of a handshake."),
     ours("tls-session-cache-size", int(0, INT), "20480", Live)
         .doc("Number of cached TLS sessions, up to a million. 0: a million."),
     ours("tls-session-cache-timeout", int(0, INT), "300", Live).doc("Seconds for which a TLS session is cached."),
@@ -648,11 +648,11 @@ const PROCESS: &[Directive] = &[
     ours("pidfile", SettingKind::Text, "", Fixed)
         .doc("File that holds the process id while the node runs. A relative path starts at dir, if that is set. Empty: none."),
     ours("daemonize", SettingKind::Bool, "no", Fixed)
-        .doc("Run in the background. The command that starts the node ends when it is ready. Not under systemd."),
+        .doc("Run in the background. The command that starts the node exits once the node is ready. Ignored when systemd supervises the node."),
     ours("supervised", SettingKind::Choice(SUPERVISED), "no", Fixed)
         .doc("Supervisor to notify when the node is ready: systemd, or auto to detect it from the environment."),
     ours("io-threads", int(0, 128), "0", Fixed).doc(
-        "Threads that serve clients and peers. 0: one for every two cores; more make commands wait for each other.",
+        "Threads that serve clients and peers. 0: one for every two cores; more threads increase contention between commands.",
     ),
     ours("exit-with-stdin", SettingKind::Bool, "no", Fixed)
         .doc("Stop when the standard input closes, which indicates that the parent process has exited.")

@@ -375,7 +375,10 @@ impl Config {
     }
 
     fn check_database(&self, name: &'static str, db: u8) -> Result<(), Unfit> {
-        let why = format!("there is no database {db}: databases is {}", self.databases);
+        let why = format!(
+            "there is no database {db}: the setting 'databases' is {}",
+            self.databases
+        );
         require(u32::from(db) < self.databases, name, &why)
     }
 
@@ -395,7 +398,7 @@ impl Config {
         if self.sentinel_port.is_some() && self.sentinel_port == self.admin_port {
             return Err(Unfit::new(
                 "sentinel-port",
-                "that is also the port of /metrics: set admin-port to a free one, such as 9121",
+                "sentinel-port is also the port of /metrics: set admin-port to a free one, such as 9121",
             ));
         }
         let ports = [

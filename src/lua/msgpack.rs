@@ -148,7 +148,7 @@ fn pack(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
         _ => out.push(0xc0),
     }
     if is_too_long(out.len()) {
-        Err("too much to pack".into())
+        Err("too much data to pack: the result would exceed the size limit".into())
     } else {
         Ok(())
     }
@@ -210,7 +210,8 @@ fn pack_length(
     marks: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
-    let long = u32::try_from(length).map_err(|_| "too much to pack")?;
+    let long = u32::try_from(length)
+        .map_err(|_| "too much data to pack: the result would exceed the size limit")?;
     match *marks {
         _ if length < below => out.push(mark | length as u8),
         [byte, ..] if marks.len() == 3 && length <= 0xff => out.extend([byte, length as u8]),

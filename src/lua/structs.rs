@@ -192,7 +192,7 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let mut at = 1;
     while let Some((field, size, skipped)) = format.next("pack", out.len())? {
         if is_too_long(out.len().saturating_add(size)) {
-            return Err("too much to pack".into());
+            return Err("too much data to pack: the result would exceed the size limit".into());
         }
         out.resize(out.len() + skipped, 0);
         let big = format.layout.big;

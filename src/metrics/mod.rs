@@ -248,10 +248,10 @@ counts! {
     SLOT_REFRESHES = "redynamo_nudges_total", "MOVED replies sent to make cluster clients refresh their slot map.";
     TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections refused because the TLS handshake failed or only one side used TLS.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
-    LEASED_READS = "redynamo_leased_reads_total", "Quorum reads that their coordinator answered under leases, without asking a replica.";
+    LEASED_READS = "redynamo_leased_reads_total", "Quorum reads that their coordinator answered without asking a replica, because it held read leases from the other owners.";
     STREAM_BATCHES = "redynamo_stream_batches_total", "Batches of changes that replicas acknowledged.";
-    STREAM_CHANGES = "redynamo_stream_changes_total", "Changes in the batches that replicas acknowledged.";
-    LOCAL_STEPS = "redynamo_local_steps_total", "Commands, transactions and scripts that locked keys of this coordinator only.";
+    STREAM_CHANGES = "redynamo_stream_changes_total", "Changes that this node sent to replicas in batches and that they acknowledged.";
+    LOCAL_STEPS = "redynamo_local_steps_total", "Commands, transactions and scripts that locked only keys which this node coordinates.";
     SPANNING_STEPS = "redynamo_spanning_steps_total", "Commands, transactions and scripts that this node ran across coordinators.";
     STEP_WAITS = "redynamo_step_waits_total", "Times that a transaction across coordinators, or a command with its own quorum, waited for locks here.";
     STEP_RESTARTS = "redynamo_step_restarts_total", "Commands, transactions and scripts restarted because a key was locked or a coordinator changed.";
@@ -287,7 +287,7 @@ counts! {
     DAMAGE_FOUND = "redynamo_damage_found_total", "Files and large values that a read or a scrub found damaged.";
     VALUES_REPAIRED = "redynamo_values_repaired_total", "Damaged large values that were replaced with the copy of another owner.";
     STORES_REPLACED = "redynamo_stores_replaced_total", "Times that a damaged store was set aside, to be refilled from the other owners.";
-    SCRUBBED_BYTES = "redynamo_scrubbed_bytes_total", "Stored bytes that were read to check them.";
+    SCRUBBED_BYTES = "redynamo_scrubbed_bytes_total", "Bytes of stored data that scrubs have checked for damage.";
     LOG_LINES_LEFT_OUT = "redynamo_log_lines_left_out_total", "Repeated log lines that were suppressed.";
     CLOCK_SKEW_REJECTED = "redynamo_clock_skew_rejected_total", "Peer timestamps ignored because they were too far in the future.";
 }
@@ -316,8 +316,8 @@ families! {
     COMMANDS: Counter = "redynamo_commands_total" ["cmd", "outcome"], "Commands by name and by outcome: ok, error, or rejected before they ran.";
     COMMAND_DURATION: Histogram = "redynamo_command_duration_seconds" ["class"], "Time from the start of a command to its reply, by class: read, write, other.";
     ERRORS: Counter = "redynamo_error_replies_total" ["code"], "Error replies by error code; custom codes from scripts count as other.";
-    KEY_HITS: Counter = "redynamo_key_hits_total" [], "Keys that reads found.";
-    KEY_MISSES: Counter = "redynamo_key_misses_total" [], "Keys that reads did not find.";
+    KEY_HITS: Counter = "redynamo_key_hits_total" [], "Key lookups by reads that found the key.";
+    KEY_MISSES: Counter = "redynamo_key_misses_total" [], "Key lookups by reads that did not find the key.";
     SLOW_COMMANDS: Gauge = "redynamo_slow_log_entries" [], "Commands in the slow log.";
 
     CONNECTIONS: Gauge = "redynamo_connections" [], "Clients connected.";
@@ -340,24 +340,24 @@ families! {
     REPLICAS: Gauge = "redynamo_replicas" [], "Configured replicas per key, unless a database overrides it.";
     DATABASE_REPLICAS: Gauge = "redynamo_database_replicas" ["db"], "Configured replicas per key, by database.";
     PARTITIONS: Gauge = "redynamo_partitions" ["role"], "Partitions that this node owns, and those that it coordinates.";
-    PARTITIONS_UNSETTLED: Gauge = "redynamo_partitions_unsettled" [], "Partitions that this node coordinates but for which it must still consult the other owners first.";
+    PARTITIONS_UNSETTLED: Gauge = "redynamo_partitions_unsettled" [], "Partitions that this node coordinates but for which it may lack acknowledged writes, so it must consult the other owners.";
     PARTITIONS_SHORT: Gauge = "redynamo_partitions_short" [], "Under-replicated partitions of this node: another owner is down or excluded from quorums.";
     PARTITIONS_WITHOUT_QUORUM: Gauge = "redynamo_partitions_without_quorum" [], "Partitions of this node with fewer available owners than the write quorum: strict writes fail, others use stand-ins.";
-    LAYOUT_VERSION: Gauge = "redynamo_layout_version" [], "Version of the layout.";
+    LAYOUT_VERSION: Gauge = "redynamo_layout_version" [], "Version of this node's active layout (the assignment of partitions to nodes).";
     LAYOUT_LATEST: Gauge = "redynamo_layout_latest_version" [], "Version of the latest layout known to this node, active or pending.";
     TRANSFERS_LEFT: Gauge = "redynamo_transfer_partitions_left" [], "Partitions that remain to be transferred to this node.";
     TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "Estimated time until partition transfers finish; 0 if done or unknown.";
     LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions with a pending change of owners.";
 
     THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Current rate limit of background work, in bytes per second.";
-    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for the reason behind the current background rate limit: idle, growing, latency, floor, listening, unlimited.";
+    THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for the reason behind the current background rate limit: idle, growing, latency, floor (at its minimum), listening (paused to measure latency), unlimited.";
     THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Total time for which background work was throttled.";
     FOREGROUND: Gauge = "redynamo_foreground_p99_seconds" [], "Recent p99 command latency; 0 if there were too few commands.";
     FOREGROUND_CALM: Gauge = "redynamo_foreground_calm_p99_seconds" [], "The p99 command latency without background work; 0 if unknown.";
     FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "The p99 command latency above which background work is throttled; 0 if unknown.";
     COUNTED: Gauge = "redynamo_counted" [], "1 if this node counts in quorums: it has lost nothing and its store takes writes.";
     AMNESIAC: Gauge = "redynamo_amnesiac" [], "1 if this node may have lost acknowledged writes and has not caught up yet.";
-    DAMAGED: Gauge = "redynamo_damaged" [], "Damaged files and large values that are not replaced yet. A store that is being refilled counts as one.";
+    DAMAGED: Gauge = "redynamo_damaged" [], "Damaged files and large values that are not replaced yet. A damaged store that is being refilled from other nodes counts as one.";
     ALONE: Gauge = "redynamo_alone" [], "1 if there are other members and this node reaches none of them.";
     HINTS_PENDING: Gauge = "redynamo_hints_pending" ["node"], "Hints (changes) awaiting delivery to another node.";
     HINTS_BYTES: Gauge = "redynamo_hints_bytes" ["node"], "Bytes of hints awaiting delivery to another node.";
@@ -377,12 +377,12 @@ families! {
 
     IN_FLIGHT_BYTES: Gauge = "redynamo_in_flight_bytes" [], "Bytes of large requests, replies and messages in memory: see max-in-flight.";
     ROW_CACHE_BYTES: Gauge = "redynamo_row_cache_bytes" [], "Bytes of decoded rows kept in memory.";
-    ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Reads that were answered from memory.";
+    ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Reads that were answered from the row cache.";
     ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Reads that missed the row cache.";
     MEMORY_ALLOCATED: Gauge = "redynamo_memory_allocated_bytes" [], "Bytes that the program has allocated.";
 
-    COMMIT_BATCHES: Counter = "redynamo_commit_batches_total" [], "Batches written to the store.";
-    COMMIT_ROWS: Counter = "redynamo_commit_rows_total" [], "Rows written to the store: divided by batches, the size of a group commit.";
+    COMMIT_BATCHES: Counter = "redynamo_commit_batches_total" [], "Batches of rows (group commits) written to the store.";
+    COMMIT_ROWS: Counter = "redynamo_commit_rows_total" [], "Rows written to the store. Divide by the number of commit batches for the mean size of a group commit.";
     COMMIT_SYNCS: Counter = "redynamo_commit_syncs_total" [], "Times the store was forced to disk.";
     COMMIT_PENDING_BYTES: Gauge = "redynamo_commit_pending_bytes" [], "Bytes that wait to be written to the store.";
     COMMIT_PENDING: Gauge = "redynamo_commit_pending_submissions" [], "Changes that are in memory and not in the store yet.";

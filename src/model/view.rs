@@ -41,7 +41,7 @@ pub enum Fault {
     #[error("an element's name is too long")]
     LongName,
     /// A rank query paused while counting the rows of a large collection. The caller must retry to continue the count.
-    #[error("a large collection is still being counted")]
+    #[error("the elements of a large collection are still being counted to determine ranks")]
     Uncounted,
     /// The command will be restarted. Clients never see this error.
     #[error("the command must be restarted")]
@@ -146,14 +146,14 @@ pub trait RowSource {
     /// Reads a small byte range of a paged value.
     fn read_pages(&mut self, _paged: &Paged, _range: Range<usize>) -> Result<Bytes, Fault> {
         Err(Fault::Store(
-            "these rows do not support paged storage of large values".into(),
+            "internal error: this row source cannot read the pages of a large value".into(),
         ))
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
     fn open_pages(&mut self, _paged: &Paged) -> Result<Text, Fault> {
         Err(Fault::Store(
-            "these rows do not support paged storage of large values".into(),
+            "internal error: this row source cannot read the pages of a large value".into(),
         ))
     }
 
@@ -173,7 +173,7 @@ pub trait RowSource {
     /// Locks another region for a [multi-region draft](super::Draft::in_any_region), and returns its actor and dot counter.
     fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
         Err(Fault::Store(
-            "these rows are limited to a single region".into(),
+            "internal error: a command limited to one region tried to lock another".into(),
         ))
     }
 

@@ -261,7 +261,7 @@ impl Chores {
                 Ok::<(), crate::storage::StoreError>(())
             });
             if let Some(Err(error)) = done.await {
-                tracing::warn!("the store needs attention: {error}");
+                tracing::warn!("background maintenance of the store failed: {error}");
             }
             sleep(TEND_PAUSE).await;
         }

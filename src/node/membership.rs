@@ -130,7 +130,7 @@ impl Members {
         {
             metrics::LAYOUTS_REFUSED.increment();
             tracing::warn!(
-                "Two layouts {} were proposed: {:032x} is being applied; {:032x} was rejected, and its changes are staged again",
+                "Two layouts with version {} were proposed concurrently: {:032x} is being applied; {:032x} was rejected, and its changes are staged again",
                 won.version(),
                 won.hash(),
                 lost.hash(),
@@ -226,7 +226,7 @@ impl Members {
     fn mark_disk_outdated(&self) {
         if !self.outlived.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "Other nodes know a later incarnation of this node: its data directory is out of date"
+                "Other nodes have seen a later run of this node than its disk records: its data directory is out of date"
             );
             self.core.catch_up_due.notify_one();
         }

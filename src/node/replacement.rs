@@ -18,7 +18,7 @@ pub(crate) enum StoreKept {
     #[error("this node is the only owner of some keys")]
     SoleOwner,
     /// The membership is unknown, so an empty store could not rejoin the cluster.
-    #[error("no NODE file lists other members")]
+    #[error("the data directory has no NODE file that lists other members to recover from")]
     NoMembers,
     /// The named owner is down, is refilling its store, or must replace its store first.
     #[error("this node is waiting for {0} to be up and ready")]

@@ -23,7 +23,7 @@ pub struct FeedPlan {
 messages! {
     /// The operations that an exporting node requests from a coordinator, in the order of their use.
     #[derive(Debug, Clone, PartialEq, Eq)]
-    pub enum FeedStep: "step of a feed" {
+    pub enum FeedStep: "step of an export" {
         /// Catches up with the other owners, and starts the export on this coordinator.
         0 => Open(plan: FeedPlan),
         /// Pauses new writes.

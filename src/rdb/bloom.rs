@@ -124,7 +124,7 @@ impl BloomLayer {
 
 #[allow(
     clippy::approx_constant,
-    reason = "RedisBloom checks the result with these digits"
+    reason = "the constant must match the one that RedisBloom validates filters with"
 )]
 fn hashes_for(bits_per_item: f64) -> u32 {
     (0.693_147_180_559_945 * bits_per_item).ceil() as u32

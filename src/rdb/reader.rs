@@ -109,7 +109,9 @@ impl<R: Read> SnapshotReader<R> {
                 }
                 KEY_METADATA => {
                     foreign::skip_key_metadata(input)?;
-                    break SnapshotRecord::Omitted("a module's metadata of a key".to_owned());
+                    break SnapshotRecord::Omitted(
+                        "metadata that a module attached to a key".to_owned(),
+                    );
                 }
                 SLOT_INFO => input.skip_lengths(3)?,
                 FUNCTION => break SnapshotRecord::Library(input.string()?),

@@ -461,7 +461,7 @@ fn why_amnesiac(
             "the data directory has rows but no MARK file: this node takes a new actor id"
         }
         None => {
-            "the cluster knows this node, and its data directory is empty: it fetches its data from the other nodes"
+            "this node is already a cluster member, but its data directory is empty: it fetches its data from the other nodes"
         }
     }
 }

@@ -161,7 +161,9 @@ impl Replica {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
             let region = region_of_record(&key).ok_or_else(|| {
-                ReplicaOpenError::Damaged("a stored clock belongs to no region".into())
+                ReplicaOpenError::Damaged(
+                    "the record of a version clock has an invalid database or partition".into(),
+                )
             })?;
             self.must_know(region)?;
             let state = RegionState::of_record(record).map_err(|error| {

@@ -433,7 +433,7 @@ impl RegionState {
         {
             check!(
                 count.checked_add_signed(change).is_some(),
-                "a key is removed from a region that has not counted it"
+                "a key count of a region would become negative"
             );
             *count = count.saturating_add_signed(change);
         }

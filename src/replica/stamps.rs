@@ -36,7 +36,7 @@ impl Stamps {
         for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
             if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
                 crate::metrics::CLOCK_SKEW_REJECTED.increment();
-                tracing::debug!(%ahead, "a peer's timestamp was ignored");
+                tracing::debug!(%ahead, "a peer's timestamp was ignored because it is too far in the future");
             }
         }
     }

@@ -37,7 +37,7 @@ pub struct Tap {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TapError {
     /// The recorded changes exceeded the memory limit.
-    #[error("the follower is too far behind")]
+    #[error("the follower is too far behind: the changes buffered for it exceed the memory limit")]
     Overflow,
     /// Rows could not be read.
     #[error(transparent)]

@@ -28,7 +28,10 @@ pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
         .map(BorrowedFrame::BulkString)
         .collect();
     let encoded = extend_encode_borrowed(out, &BorrowedFrame::Array(&frames), false);
-    debug_assert!(encoded.is_ok(), "the encoder makes the room that it needs");
+    debug_assert!(
+        encoded.is_ok(),
+        "encoding cannot fail, since the encoder grows the buffer"
+    );
 }
 
 pub(crate) fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {

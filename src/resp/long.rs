@@ -272,7 +272,9 @@ impl Long {
                 }
                 (Some(item), _) => {
                     let Some(after) = left.checked_sub(self.shape.size_of(&item)) else {
-                        return Err(Broken("the reply is longer than announced".into()));
+                        return Err(Broken(
+                            "the reply is longer than announced in its header".into(),
+                        ));
                     };
                     if let Some(resume) = &mut rest.resume {
                         resume.sent.add(&item);

@@ -381,7 +381,7 @@ impl Layout {
             format!("{} members", self.members.len())
         })?;
         ensure(self.members.is_sorted_by(|a, b| a.id < b.id), || {
-            "members out of order".into()
+            "members out of order: they must be sorted by id".into()
         })?;
         ensure(
             self.owners.len() == usize::from(self.partitions.count()),
@@ -400,7 +400,9 @@ impl Layout {
                 format!("partition {partition} has an owner twice")
             })?;
             ensure(distinct.is_subset(&weighted), || {
-                format!("partition {partition} has an owner without weight")
+                format!(
+                    "partition {partition} has an owner that is not a member with a positive weight"
+                )
             })?;
             ensure(owners.len() == due, || {
                 format!(

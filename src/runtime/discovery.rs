@@ -187,7 +187,7 @@ async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool
             }
             Ok(Err(error)) if error.kind() == DISMISSED => node.members.dismiss(&error.to_string()),
             Ok(Err(error)) => tracing::debug!(%address, %error, "no member found"),
-            Err(_) => tracing::debug!(%address, "no member found in time"),
+            Err(_) => tracing::debug!(%address, "no member found in time: the connection attempt timed out"),
         }
         false
     });

@@ -84,7 +84,9 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
     // Persist the conflict, or a restarted node would serve clients until the other cluster contacts it.
     let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
     if let Err(error) = store.write(vec![rival], Durability::Synced) {
-        tracing::warn!("could not record the address of the other cluster: {error}");
+        tracing::warn!(
+            "could not record the address of a second cluster that lists this node as a member: {error}"
+        );
     }
     Halt::Failed(two_truths(
         config,
@@ -148,7 +150,7 @@ pub(crate) fn note_fixed(config: &Config, membership: &Membership) {
     if membership.partitions.count() != config.partitions {
         let count = membership.partitions.count();
         tracing::info!(
-            "partitions: the cluster was founded with {count}; {} is not used",
+            "partitions: the cluster was founded with {count}; the configured value {} is not used",
             config.partitions
         );
     }

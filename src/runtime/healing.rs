@@ -53,7 +53,7 @@ pub(crate) fn give_up_store(config: &Config, what: impl Display) -> StartError {
         match check_node_rows(dir).map(|()| aside::order(dir, &damaged)) {
             Ok(Ok(())) => format!("{damaged}. {}", next_step(dir)),
             Ok(Err(error)) => format!(
-                "{damaged}. It cannot be set aside: {error}. Make the disk writable, and start the node again"
+                "{damaged}. The damaged store cannot be set aside for replacement: {error}. Make the disk writable, and start the node again"
             ),
             Err(kept) => format!(
                 "{damaged}. It is left as it is, since {kept}. Restore all of it from a backup, or move it away: a new node \
@@ -121,7 +121,9 @@ pub async fn run(server: Arc<Server>) {
             server.scrubs().set_kept(None);
         }
         if let Ok(Err(error)) = spawn_blocking(move || tend(&node, &dir, reason_to_replace)).await {
-            tracing::warn!("the files for replacing a damaged store cannot be changed: {error}");
+            tracing::warn!(
+                "could not update the files that track the replacement of a damaged store: {error}"
+            );
             sleep(CHECK_INTERVAL * 10).await;
         }
         sleep(CHECK_INTERVAL).await;

@@ -259,7 +259,9 @@ impl Keeper {
             });
             match writes {
                 Some(Ok(())) if left && has_space => return Ok(()),
-                Some(Err(error)) => tracing::debug!(%error, "the disk takes no writes"),
+                Some(Err(error)) => {
+                    tracing::debug!(%error, "the disk takes no writes: a test write failed")
+                }
                 _ => tracing::debug!(left, has_room = has_space, "the disk has not recovered yet"),
             }
             sleep(PROBE_PAUSE.0).await;

@@ -42,7 +42,7 @@ pub(crate) const STRANGER: ErrorKind = ErrorKind::Unsupported;
 
 /// A handshake error: the peer with this id belongs to no cluster.
 #[derive(Debug, thiserror::Error)]
-#[error("that node has no cluster either")]
+#[error("the contacted node has not founded or joined a cluster yet")]
 pub struct NoCluster(NodeId);
 
 impl NoCluster {
@@ -226,7 +226,7 @@ fn explain_tls(error: Error) -> Error {
         .and_then(|inner| inner.downcast_ref::<rustls::Error>())
     {
         Some(why) => refusal(&format!(
-            "TLS failed ({}): both sides need tls-cluster, and trust each other's authority",
+            "TLS failed ({}): both sides need tls-cluster, and must trust each other's certificate authority",
             crate::tls::describe(why)
         )),
         None => error,
@@ -407,7 +407,7 @@ pub(crate) async fn accept(
         ))
     } else {
         Err(refusal(
-            "the node will reconnect with the id of the member that has its name",
+            "the joining node has the name of an existing member, and will reconnect with that member's id",
         ))
     }
 }

@@ -496,7 +496,7 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
         None if store.mark().map_err(unreadable)?.is_some() => {
             return Err(give_up_store(
                 config,
-                "all rows are missing, though the directory was used before",
+                "all rows are missing, though the MARK file shows that the directory was used before",
             ));
         }
         None => new_id(store)?,

@@ -30,7 +30,7 @@ pub(crate) fn allow(clients: u32) -> u32 {
             capacity(Some(allowed), clients)
         }
         Err(error) => {
-            tracing::warn!("The number of open files stays at {before}: {error}");
+            tracing::warn!("Could not raise the open file limit, which stays at {before}: {error}");
             capacity(current, clients)
         }
     }

@@ -98,7 +98,9 @@ impl Handover {
                 "{left} hints for unreachable owners remain on this node: start it again to deliver them"
             ),
             Err(_) => {
-                tracing::warn!("Not all hints could be delivered in time: start this node again")
+                tracing::warn!(
+                    "Not all hints could be delivered in time for the shutdown: start this node again to deliver the rest"
+                )
             }
         }
     }

@@ -205,7 +205,7 @@ impl Logins {
             if !overdue.is_empty() {
                 let count = overdue.len();
                 tracing::info!(
-                    "{count} connections closed without a login: login-timeout, maxclients-unauthenticated"
+                    "{count} connections closed without a login: they exceeded login-timeout or maxclients-unauthenticated"
                 );
                 self.clients.kill(&overdue);
             }

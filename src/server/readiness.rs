@@ -85,7 +85,7 @@ impl Server {
         check_store(node)?;
         let ailing = self.ailing(node, |_| true);
         Err(Unready::NoQuorum(ailing.unwrap_or_else(|| {
-            "removed nodes still own partitions".to_owned()
+            "the partitions of removed nodes have not been reassigned yet".to_owned()
         })))
     }
 

@@ -335,7 +335,7 @@ impl Accounts {
         for name in absent.filter(|name| self.users.get(name).is_some()) {
             let name = name.escape_ascii();
             tracing::warn!(
-                "User '{name}' is no longer in this node's files, and stays as it is: ACL LOAD or ACL DELUSER removes a user"
+                "User '{name}' is no longer in this node's files, but still exists in the cluster: run ACL LOAD or ACL DELUSER to remove it"
             );
         }
         // Removing the password from one node's file must not disable authentication on all nodes.

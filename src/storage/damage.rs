@@ -48,7 +48,7 @@ impl Damage {
         if self.parts.lock().insert(part, what.clone()).is_none() {
             metrics::DAMAGE_FOUND.add(is_located.into());
             tracing::error!(
-                "Stored data is damaged: {what}. It is replaced if other owners have it: {DAMAGE_HELP}"
+                "Stored data is damaged: {what}. It will be replaced if another owner has an intact copy: {DAMAGE_HELP}"
             );
         }
         error

@@ -255,7 +255,9 @@ impl Store for DiskStore {
         batch.iter().try_for_each(Change::check)?;
         self.shared.alive()?;
         let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
-            StoreError::NoSpace(format!("a large change cannot be written: {error}").into())
+            StoreError::NoSpace(
+                format!("a large change cannot be written to its staging file: {error}").into(),
+            )
         })?;
         self.shared.await_flushes_for_staged();
         Ok(Staged(Stage::File(Box::new(file))))

@@ -75,7 +75,7 @@ pub enum OpenError {
     InUse(PathBuf),
     /// The directory has no `FORMAT` file, but contains an entry that the store would overwrite.
     #[error(
-        "{} is not a redynamo data directory, but contains the reserved name '{name}'; choose another, or restore its FORMAT file",
+        "{} is not a redynamo data directory, but contains the reserved name '{name}'; choose another directory, or restore its FORMAT file",
         .dir.display()
     )]
     NotOurs {

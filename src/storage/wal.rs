@@ -235,7 +235,9 @@ impl Wal {
             return Ok(false);
         }
         if *failed {
-            return Err(io::Error::other("an earlier sync has failed"));
+            return Err(io::Error::other(
+                "an earlier fsync of the journal has failed",
+            ));
         }
         let done = files.iter().try_for_each(|file| file.sync_data());
         *failed = done.is_err();

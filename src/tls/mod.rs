@@ -147,7 +147,7 @@ impl Tls {
                 }
                 Err(error) => {
                     tracing::warn!(
-                        "The files for TLS have changed, and the former ones stay in use: {error}"
+                        "The files for TLS have changed but cannot be loaded, so the former ones stay in use: {error}"
                     )
                 }
             }

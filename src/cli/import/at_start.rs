@@ -62,7 +62,7 @@ fn explain(load: &FirstLoad, error: LoadError) -> String {
                 RdbError::Truncated | RdbError::Damaged(_) if load.is_aof => {
                     "Repair it with 'redis-check-aof --fix', replace it with a good copy"
                 }
-                _ => "Replace it with a good copy",
+                _ => "Replace the file with a good copy",
             };
             return format!("Cannot load {what}: {why}. {cure}, or move it away to start empty");
         }

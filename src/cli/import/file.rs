@@ -31,7 +31,7 @@ impl Copier<'_> {
         // A truncated file cannot be verified, so it must not overwrite existing keys.
         if flaw.is_some() && self.policy == Policy::Replace {
             self.job.report(
-                "The end of the file is unreadable, so no key is replaced in spite of --replace.",
+                "The end of the file is unreadable, so its data cannot be verified: no key is replaced in spite of --replace.",
             );
             self.policy = Policy::Skip;
         }

@@ -87,7 +87,7 @@ impl Copier<'_> {
                 let why = if received.is_some() {
                     "its repl-backlog-size was too small"
                 } else {
-                    "the copy is outdated"
+                    "the data imported so far is outdated"
                 };
                 self.job.report(&format!(
                     "Copying {address} again from a new snapshot: {why}."

@@ -171,7 +171,9 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
             ));
         }
         Some(last) if last.skips && !identity.skips => {
-            return Err(ImportError::CannotResume("the last run had --skip"));
+            return Err(ImportError::CannotResume(
+                "the previous run used --skip, and this one does not",
+            ));
         }
         Some(_) => {}
     }
@@ -208,7 +210,7 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
         return outcome.and(directory.remove().map_err(ImportError::from));
     }
     job.report(&format!(
-        "Progress is kept in {}; delete it after the switch.",
+        "Progress is kept in {}; delete it after you have switched your clients to redynamo.",
         directory.path.display()
     ));
     let except = if outcome? != LeftOut::Nothing {

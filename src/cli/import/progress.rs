@@ -14,7 +14,7 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 
 const CAUGHT_UP: &str = "Caught up. To switch: stop writing to the source, press Ctrl-C here, wait for \
                          \"Safe to switch\", then point your clients at redynamo.";
-pub(crate) const NODE_AWAY: &str = "A target node is down and may hold writes that would count twice when it returns. Before you \
+pub(crate) const NODE_AWAY: &str = "A target node is down and may hold writes that would be applied twice when it returns. Before you \
                              switch, bring it back and let this import run (again), or remove it with 'redynamo remove'.";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,7 +107,7 @@ impl<'a> Display<'a> {
             self.job.report(if has_suspects {
                 NODE_AWAY
             } else {
-                "All target nodes are up again, and the affected keys are corrected."
+                "All target nodes are up again, and the keys affected by the outage are corrected."
             });
         }
         let line = self.status(&all);

@@ -198,7 +198,7 @@ fn fetched<'a>(primary: &Primary, spool: &Spool, replies: &'a Reply) -> Result<F
     };
     let offset = primary.offset_in(&text(info), &spool.history())?;
     if !spool.wait_for(offset, STREAM_DELAY) {
-        return Err(primary.unavailable("changes from the source are not arriving"));
+        return Err(primary.unavailable("the source's replication stream has stalled"));
     }
     Ok(Fetched {
         offset,

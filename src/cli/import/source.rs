@@ -85,7 +85,7 @@ impl Primary {
         let mut primaries: Vec<_> = primaries.collect();
         primaries.sort_by_key(|primary| primary.slots.first().map(|range| *range.start()));
         if primaries.is_empty() {
-            Err(self.unavailable("its cluster serves no slots"))
+            Err(self.unavailable("no primary in its cluster has any hash slots"))
         } else {
             Ok(primaries)
         }

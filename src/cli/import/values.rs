@@ -28,8 +28,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const ELEMENT_OVERHEAD: usize = 9;
 
 pub(crate) const LONG_VALUE: &str = "value longer than the target's proto-max-bulk-len";
-const LONG_NAME: &str =
-    "a field or member longer than 64 KB together with its key; the others were copied";
+const LONG_NAME: &str = "a field or member longer than 64 KB together with its key; the rest of the collection was copied";
 
 /// A source value whose items are read incrementally.
 pub(crate) struct IncomingValue<'a> {

@@ -56,7 +56,7 @@ pub(super) const PUT: Spec = sub(
     Handler::Write(put),
 )
 .doc(
-    "Replaces the versions in a causal context with a string, element or score; - is the empty context.",
+    "Writes a string, element or score, replacing the versions in a context from DYNAMO GET; - is the empty context.",
     SINCE,
     "O(N), N the number of siblings",
 )

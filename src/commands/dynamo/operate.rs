@@ -52,14 +52,14 @@ pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::No
     .flags(Flags::ADMIN);
 pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
     .doc(
-        "Lists the backups that this node found at the last REFRESH, which reads their location in the background.",
+        "Returns this node's cached list of backups; REFRESH updates the list from backup-location in the background.",
         SINCE,
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
 pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Starts restoring a backup; MISSING adds deleted keys, REPLACE and USERS roll back, PARTIAL accepts absent files.",
+        "Starts a restore; MISSING adds deleted keys, REPLACE rolls back keys, USERS ACL users; PARTIAL allows missing files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -227,7 +227,7 @@ pub(in crate::commands) mod tests {
         let args = inline::split(line.as_bytes()).unwrap();
         let spec = crate::commands::resolve(&args).map_err(|error| format!("{error:?}"))?;
         let Handler::Node(run) = spec.run else {
-            panic!("asked of the node")
+            panic!("the command must have a node handler")
         };
         let session = Session::default();
         run(&Call { spec, args: &args }, &session, &host).map_err(|error| format!("{error:?}"))?;

@@ -237,7 +237,7 @@ impl<'de> DeserializeSeed<'de> for &mut Builder<'_> {
             self.growth.measure().err().map(CommandError::from)
         };
         if self.limit.is_some() {
-            return Err(de::Error::custom("a limit was reached"));
+            return Err(de::Error::custom("the JSON value exceeds a parser limit"));
         }
         parser.deserialize_any(self)
     }

@@ -56,7 +56,11 @@ pub static TABLE: &[Spec] = &[
         )
         .events(Events::Edits("json.arrpop")),
     write("JSON.ARRTRIM", "key path start stop", updates::arrtrim)
-        .doc("Keeps only a range of JSON arrays.", SINCE, BY_VALUES)
+        .doc(
+            "Trims JSON arrays to the elements within a range of indexes.",
+            SINCE,
+            BY_VALUES,
+        )
         .events(Events::Edits("json.arrtrim")),
     write("JSON.CLEAR", "key [path]", assignments::clear)
         .doc(

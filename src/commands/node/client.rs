@@ -20,7 +20,7 @@ pub static TABLE: &[Spec] = &[
     ),
     sub("GETNAME", "", Handler::Node(get_name)).doc("Returns the connection's name.", "2.6.9", "O(1)"),
     sub("GETREDIR", "", Handler::Node(client_tracking::get_redir)).doc(
-        "Returns which connection invalidations go to.",
+        "Returns the id of the client that receives this connection's cache invalidation messages.",
         "6.0.0",
         "O(1)",
     ),

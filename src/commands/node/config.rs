@@ -13,7 +13,7 @@ use crate::resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("GET", "parameter [parameter ...]", get).doc(
-        "Returns the settings whose names match.",
+        "Returns the settings whose names match the given patterns.",
         "2.0.0",
         "O(N) when N is the number of configuration parameters provided",
     ),

@@ -40,7 +40,7 @@ pub static TABLE: &[Spec] = &[
         Handler::Cluster(set_active_expire),
     )
     .doc(
-        "With 0, this node hides expired keys but does not delete them.",
+        "Turns deletion of expired keys on this node on (1) or off (0); they are hidden from clients either way.",
         "2.8.0",
         "O(1)",
     ),
@@ -142,7 +142,10 @@ fn sleep(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 }
 
 /// The value that Redis' `DEBUG PROTOCOL double` returns; not an approximation of π.
-#[allow(clippy::approx_constant, reason = "tests of parsers compare it")]
+#[allow(
+    clippy::approx_constant,
+    reason = "client library tests expect exactly this value"
+)]
 const A_DOUBLE: f64 = 3.141;
 
 /// Runs `DEBUG PROTOCOL`. The values match Redis, because client parser tests compare them.

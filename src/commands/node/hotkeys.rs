@@ -19,12 +19,12 @@ pub static TABLE: &[Spec] = &[
         .doc("Returns the keys that took the most time or network traffic.", "8.6.0", "O(K), K the number of keys returned")
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
     help::spec("HOTKEYS", Group::Server, "8.6.1"),
-    sub("RESET", "", |_, _, host| host.hotkeys(HotkeysRequest::Reset)).doc("Discards the results of a stopped measurement.", "8.6.0", "O(1)"),
+    sub("RESET", "", |_, _, host| host.hotkeys(HotkeysRequest::Reset)).doc("Discards the results of hot key tracking, which must be stopped first.", "8.6.0", "O(1)"),
     sub("START", "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] [SLOTS count slot [slot ...]]", start)
         .arity(-2)
 .argument_kinds(&[("k", ArgumentKind::Integer), ("ratio", ArgumentKind::Integer)])
         .doc("Begins to measure which keys this node's clients use most.", "8.6.0", "O(1)"),
-    sub("STOP", "", |_, _, host| host.hotkeys(HotkeysRequest::Stop)).doc("Ends the measurement, and keeps its results.", "8.6.0", "O(1)"),
+    sub("STOP", "", |_, _, host| host.hotkeys(HotkeysRequest::Stop)).doc("Stops tracking hot keys, and keeps the results for HOTKEYS GET.", "8.6.0", "O(1)"),
 ];
 
 const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {

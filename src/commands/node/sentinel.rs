@@ -43,7 +43,7 @@ pub static TABLE: &[Spec] = &[
         "O(N)",
     ),
     sub("SENTINELS", "master-name", sentinels).doc(
-        "Describes all nodes but this one.",
+        "Describes the cluster's other nodes as Sentinels.",
         "2.8.4",
         "O(N)",
     ),

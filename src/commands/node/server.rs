@@ -35,11 +35,11 @@ pub static TABLE: &[Spec] = &[
         .children(command::TABLE)
         .mark(Mark::WhileStarting),
     container("CONFIG", "A container for commands about settings.", "2.0.0", config::TABLE),
-    container("DEBUG", "A container for commands that tests of servers and libraries need.", "1.0.0", debug::TABLE)
+    container("DEBUG", "A container for debugging commands, used to test servers and client libraries.", "1.0.0", debug::TABLE)
         .flags(ADMINS.and(ANYTIME))
         .internal(),
     node("FAILOVER", "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]", failover)
-        .doc("Hands over to a replica; refused, since nodes are equal.", "6.2.0", "O(1)")
+        .doc("Fails over to a replica; refused, since nodes have no master or replica roles.", "6.2.0", "O(1)")
         .flags(ADMINS.and(Flags::STALE)),
     container("HOTKEYS", "A container for commands that find the most used keys.", "8.6.0", hotkeys::TABLE),
     node("INFO", "[section [section ...]]", info::info)
@@ -55,7 +55,7 @@ pub static TABLE: &[Spec] = &[
         .categories(&["admin", "dangerous"]),
     container("LATENCY", "A container for latency monitoring commands.", "2.8.13", latency::TABLE),
     node("LOLWUT", "[VERSION version]", lolwut)
-        .doc("Draws a ring and shows the version.", "5.0.0", "")
+        .doc("Returns a text drawing of a ring and the server's version.", "5.0.0", "")
         .flags(Flags::READONLY.and(Flags::FAST)),
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
     container("MODULE", "A container for commands about modules.", "4.0.0", MODULE),

@@ -84,7 +84,7 @@ const ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeed
 
 const SCRIPT: &[Spec] = &[
     sub("DEBUG", "<YES | SYNC | NO>", Handler::Node(debug)).doc(
-        "Refused: there is no debugger here.",
+        "Sets the script debugging mode; refused: redynamo has no script debugger.",
         "3.2.0",
         "O(1)",
     ),

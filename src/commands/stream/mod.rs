@@ -63,7 +63,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Computed(no_events))
         .mark(Mark::Bookkeeping),
     write("XIDMPRECORD", "key pid iid stream-id", producers::xidmprecord)
-        .doc("Records an existing entry as the message of an idempotent producer.", "8.6.2", "O(1)")
+        .doc("Attaches a producer id and an idempotent id to an existing stream entry, so that XADD detects duplicates of it.", "8.6.2", "O(1)")
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
@@ -85,7 +85,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Computed(delete_events))
         .mark(Mark::Bookkeeping),
     write("XACKDEL", "key group [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xackdel)
-        .doc("Acknowledges entries and removes them.", "8.2.0", "O(N*M), for N ids and M groups")
+        .doc("Acknowledges entries for a consumer group and removes them from the stream.", "8.2.0", "O(N*M), for N ids and M groups")
         .flags(Flags::FAST)
         .access(&[&["RW", "update", "delete"]])
         .events(Events::Computed(delete_events))

@@ -113,7 +113,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("del"))
         .access_of_call(compare::access_of_delex),
     write("DELIFEQ", "key value", compare::delifeq)
-        .doc("Deletes a key that holds this string, as in Valkey.", "9.0.0", "O(N), N the length compared")
+        .doc("Deletes a key if its value equals the given string, as in Valkey.", "9.0.0", "O(N), N the length compared")
         .flags(Flags::FAST)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
@@ -169,7 +169,7 @@ pub const TABLE: &[Spec] = &[
          [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
         increx::increx,
     )
-    .doc("Adds to a number within bounds, and sets its expiry.", "8.8.0", "O(1)")
+    .doc("Increments the number at a key, with optional lower and upper bounds and an optional expiry.", "8.8.0", "O(1)")
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .events(Events::Amends(increx::event)),
     read("LCS", "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", lcs::lcs)

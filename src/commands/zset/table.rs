@@ -28,11 +28,11 @@ pub const TABLE: &[Spec] = &[
         .access(DELETES)
         .events(Events::Edits("zrem")),
     write("ZREMRANGEBYRANK", "key start stop", |c, d| range::remove(c, d, By::Rank))
-        .doc("Removes members of a range of ranks from a sorted set.", "2.0.0", RANGE)
+        .doc("Removes the members of a sorted set whose ranks are within a range.", "2.0.0", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebyrank")),
     write("ZREMRANGEBYSCORE", "key min max", |c, d| range::remove(c, d, By::Score))
-        .doc("Removes members of a range of scores from a sorted set.", "1.2.0", RANGE)
+        .doc("Removes the members of a sorted set whose scores are within a range.", "1.2.0", RANGE)
         .access(DELETES)
         .events(Events::Edits("zremrangebyscore"))
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
@@ -84,10 +84,10 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns the rank of a member, the highest score first.", "2.0.0", RANK)
         .flags(Flags::FAST),
     read("ZRANGE", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", |c, v| range::show(c, v, None))
-        .doc("Returns a range of a sorted set.", "1.2.0", RANGE)
+        .doc("Returns the members of a sorted set within a rank, score or lexicographical range.", "1.2.0", RANGE)
         .argument_kinds(&[("start", ArgumentKind::String), ("stop", ArgumentKind::String)]),
     read("ZREVRANGE", "key start stop [WITHSCORES]", |c, v| range::show(c, v, Some((By::Rank, true))))
-        .doc("Returns a range of ranks, the highest score first.", "1.2.0", RANGE)
+        .doc("Returns the members with ranks within a range, the highest score first.", "1.2.0", RANGE)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument"),
     read("ZRANGEBYSCORE", "key min max [WITHSCORES] [LIMIT offset count]", |c, v| range::show(c, v, Some((By::Score, false))))
         .doc("Returns the members with scores within a range.", "1.0.5", RANGE)

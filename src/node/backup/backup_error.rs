@@ -55,7 +55,9 @@ pub(crate) enum BackupError {
         "the backup was made with {theirs} partitions and this cluster has {ours}: create a cluster with at least as many"
     )]
     MorePartitions { theirs: u16, ours: u16 },
-    #[error("the backup has a database {0}, which this node lacks: raise databases")]
+    #[error(
+        "the backup has a database {0}, which this node lacks: increase the setting 'databases'"
+    )]
     NoDatabase(u8),
     #[error("the backup's files are from different clusters: restore them separately")]
     MixedClusters,
@@ -65,18 +67,18 @@ pub(crate) enum BackupError {
         "the backup's keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
     )]
     LibrariesNotWritten(String),
-    #[error("a partition was dropped from this node during the operation: try again")]
+    #[error("a partition was dropped from this node during the backup or restore: try again")]
     RegionDropped,
 
     #[error("the backup does not identify its source")]
     NoOrigin,
-    #[error("the backup has rows that belong to no region")]
+    #[error("the backup has rows that belong to no database and partition")]
     NoRegion,
     #[error("the backup has a row that belongs to no key")]
     NoKey,
     #[error("the backup has a row outside of its region")]
     OutsideRegion,
-    #[error("the regions of a file are not in order")]
+    #[error("a backup file has its databases and partitions in the wrong order")]
     Unordered,
 
     #[error(
@@ -84,7 +86,7 @@ pub(crate) enum BackupError {
         .0.join(" and ")
     )]
     NodesAway(Vec<String>),
-    #[error("{0} cannot read its file: {1}")]
+    #[error("{0} cannot read its backup file: {1}")]
     PeerRefused(NodeId, PeerRefusal),
     #[error("{0} sent an unexpected response")]
     PeerMisanswered(NodeId),

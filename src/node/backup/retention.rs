@@ -31,7 +31,7 @@ impl Backups {
             let keep = most.unwrap_or(config.keep);
             if keep != config.keep {
                 tracing::warn!(
-                    "backup-keep is not set, and stays {keep} as in the backup {name}: set it to change it"
+                    "backup-keep is not set, and stays {keep} as in the backup {name}: set backup-keep to keep a different number of backups"
                 );
             }
             return Ok(keep);

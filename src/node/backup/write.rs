@@ -83,7 +83,7 @@ impl Backups {
         });
         if let Err(error) = self.review(site, publish.await?).await {
             tracing::warn!(
-                "The backups in {} could not be checked, or old ones not removed: {error}",
+                "The backups in {} could not be checked, or old backups could not be removed: {error}",
                 site.location
             );
         }

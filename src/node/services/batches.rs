@@ -75,7 +75,7 @@ pub(super) fn receive_batch(
             .map(|(number, _)| *number)
             .chain([count])
             .is_sorted_by(|a, b| a < b),
-        "a batch of {count} changes has an invalid list of exceptions: {exceptions:?}"
+        "the acknowledgement of a batch of {count} changes lists positions out of order or out of range: {exceptions:?}"
     );
     let acknowledgement = Acknowledgement { count, exceptions };
     let stored = stored(node, ticket, Response::UpTo(acknowledgement));

@@ -50,8 +50,9 @@ impl Replica {
         let mut taken = Vec::with_capacity(rows.len());
         for (row, raw) in &rows {
             let cell = decode(raw)?;
-            let element = element_seen(head, row)
-                .ok_or_else(|| Fault::Store("a counter row belongs to no element".into()))?;
+            let element = element_seen(head, row).ok_or_else(|| {
+                Fault::Store("the row key of a counter does not identify an element".into())
+            })?;
             seen.push((element, seen_over(cell.versions().iter())));
             taken.push((row, cell));
         }

@@ -111,7 +111,11 @@ impl Pages {
                     });
                     writer.patch(&mut paged, base.transpose()?, patch)?;
                 }
-                _ => return Err(Fault::Store("the bytes of a value are missing".into())),
+                _ => {
+                    return Err(Fault::Store(
+                        "a large value cannot be stored because its contents are not loaded".into(),
+                    ));
+                }
             }
             *text = LargeText::Paged(paged).into();
         }

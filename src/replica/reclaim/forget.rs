@@ -112,7 +112,7 @@ impl Reclaimer<'_> {
         );
         enforce!(
             after.dot(after.counter) == state.dot(state.counter),
-            "{region} lost its write counter"
+            "{region} lost its write counter when its rows were dropped, and could reuse version numbers"
         );
         let record = Change::put(Space::Clocks, record_key(region), after.record());
         let removed = rows

@@ -146,7 +146,9 @@ impl<'a> HeldRegions<'a> {
         let evaluator = self.evaluator;
         let region =
             RowKey::region_of(row, evaluator.partitions).filter(|it| evaluator.regions.knows(*it));
-        let region = region.ok_or_else(|| Fault::Store("a row key belongs to no region".into()))?;
+        let region = region.ok_or_else(|| {
+            Fault::Store("a row key is outside the configured databases or partitions".into())
+        })?;
         if let Some(mut used) = self.used.map(RefCell::borrow_mut)
             && let Some(key) = KeyId::of_row(row).filter(|key| used.last() != Some(key))
         {

@@ -54,10 +54,15 @@ pub enum ExportError {
     #[error("a node has restarted, or has aborted the export")]
     Lost,
     /// Writes resumed before all nodes had taken their snapshots.
-    #[error("the nodes took more than half of peer-timeout-ms for their snapshots")]
+    #[error(
+        "the nodes took more than half of peer-timeout-ms to take their snapshots, so writes resumed before all had finished"
+    )]
     Slow,
     /// Too many exports are running on a node.
-    #[error("{} exports and replicas are being served already", feed::MAX_FEEDS)]
+    #[error(
+        "{} exports and replicas are being served already, which is the maximum",
+        feed::MAX_FEEDS
+    )]
     TooMany,
     /// The layout changed while the export began.
     #[error("partitions are moving between nodes")]

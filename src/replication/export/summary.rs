@@ -35,11 +35,11 @@ impl ExportSummary {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let counts = [
             (
-                "Hash fields written without their expiry, which this version cannot hold",
+                "Hash fields written without their expiry, which this RDB version cannot hold",
                 self.dropped_expiries,
             ),
             (
-                "Libraries of functions left out, which this version cannot hold",
+                "Libraries of functions left out, which this RDB version cannot hold",
                 self.dropped_libraries,
             ),
             (

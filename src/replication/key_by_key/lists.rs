@@ -77,7 +77,7 @@ impl Fallback<'_> {
                 let back = push(from, source, element).await;
                 back.map_err(|_| {
                     Finished::unknown(
-                        "an element was popped but could not be pushed to either list",
+                        "an element was popped but could not be pushed to the destination or back to the source list",
                     )
                 })?;
                 Err(refused)

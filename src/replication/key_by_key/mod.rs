@@ -554,8 +554,9 @@ impl Fallback<'_> {
         name: &'static str,
         args: impl IntoIterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
-        let spec = crate::commands::find(name.as_bytes())
-            .ok_or_else(|| Finished::not_done("a command is missing"))?;
+        let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| {
+            Finished::not_done("internal error: a command is missing from the command table")
+        })?;
         self.run_named(self.task.db, spec, args).await
     }
 
@@ -566,8 +567,11 @@ impl Fallback<'_> {
         name: &'static str,
         args: Vec<Bytes>,
     ) -> Result<Finished, Finished> {
-        let spec = internal(name.as_bytes())
-            .ok_or_else(|| Finished::not_done("an internal command is missing"))?;
+        let spec = internal(name.as_bytes()).ok_or_else(|| {
+            Finished::not_done(
+                "an internal command is missing from the command table; this is a bug in redynamo",
+            )
+        })?;
         self.run_named(db, spec, args).await
     }
 

@@ -94,8 +94,11 @@ impl Coordinator {
 }
 
 fn task_in(db: Db) -> Result<Task, Finished> {
-    let spec =
-        internal(b".PUT").ok_or_else(|| Finished::not_done("an internal command is missing"))?;
+    let spec = internal(b".PUT").ok_or_else(|| {
+        Finished::not_done(
+            "an internal command is missing from the command table; this is a bug in redynamo",
+        )
+    })?;
     Ok(Task::new(spec, arguments([]), db, Quorum::default()))
 }
 

@@ -16,9 +16,9 @@ pub enum SweepError {
     ScanUnanswered(NodeId),
     #[error("a node did not answer")]
     CountUnanswered,
-    #[error("node {0} did not answer: some keys may be left")]
+    #[error("node {0} did not answer: some keys may not have been deleted")]
     ClearUnanswered(NodeId),
-    #[error("another node coordinates these keys as well")]
+    #[error("another node coordinates these keys at the same time as this node")]
     Rival,
     #[error("the transaction that clears the keys has failed")]
     StepFailed,

@@ -70,7 +70,9 @@ impl Publisher {
 
     fn send_lines(&self, peer: NodeId, lines: &[Bytes]) {
         if self.unconfirmed_lines.used() >= most_bytes() {
-            tracing::warn!("MONITOR on node {peer} misses commands: they come too fast");
+            tracing::warn!(
+                "MONITOR on node {peer} misses commands: they run faster than this node can report them"
+            );
             return;
         }
         let lines: Vec<Bytes> = lines.iter().map(shortened).collect();

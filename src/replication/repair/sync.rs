@@ -87,7 +87,7 @@ pub enum SyncError {
     #[error("the peer does not answer")]
     Away,
     /// The region was dropped or rolled back on one side meanwhile.
-    #[error("the region was reset during the sync")]
+    #[error("one of the two nodes dropped or rolled back the region during the sync")]
     Changed,
     /// Verification found rows that had not arrived.
     #[error("the sync missed some rows")]

@@ -136,7 +136,7 @@ struct LoadTimeout(Instant);
 
 impl Overseer for LoadTimeout {
     fn must_end(&self) -> Option<&'static str> {
-        (Instant::now() > self.0).then_some("It takes too long.")
+        (Instant::now() > self.0).then_some("Loading the function library took too long.")
     }
 }
 

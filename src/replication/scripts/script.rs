@@ -261,7 +261,9 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = code_and_caller(call);
     if caller.is_some() && around.caller.is_none() {
-        return Err("NOPERM the user of this script is not known here".into());
+        return Err(
+            "NOPERM the user who called this script is not known on the node that runs it".into(),
+        );
     }
     let code = parse_i64(code)
         .and_then(|code| usize::try_from(code).ok())

@@ -329,10 +329,11 @@ impl RowSource for RemoteRows {
     }
 
     fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        let (row, parts) = self
-            .pages
-            .get(&paged.id)
-            .ok_or_else(|| Fault::Store("a fetched value belongs to no row".into()))?;
+        let (row, parts) = self.pages.get(&paged.id).ok_or_else(|| {
+            Fault::Store(
+                "cannot find the row of a large value that is being read from another node".into(),
+            )
+        })?;
         if let Some((start, bytes)) = parts
             .iter()
             .find(|(start, bytes)| *start <= range.start && range.end <= start + bytes.len())

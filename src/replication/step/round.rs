@@ -64,7 +64,7 @@ pub(super) struct Round {
     pub(crate) guard: Guard,
     #[allow(
         clippy::vec_box,
-        reason = "jobs are large, and come from the queue in boxes"
+        reason = "jobs are large and already boxed in the queue; unboxing would copy them"
     )]
     jobs: Vec<Box<Job>>,
     bytes: usize,

@@ -13,7 +13,9 @@ pub(crate) enum WriteError {
     NoMajority,
     #[error("too few replicas have confirmed the write")]
     Unconfirmed,
-    #[error("no owner of this key is reachable, and only owners count")]
+    #[error(
+        "no owner of this key is reachable, and stand-ins do not count towards this write's quorum"
+    )]
     NoOwner,
     #[error("{have} of {need} replicas reachable")]
     FewReachable { have: usize, need: usize },
@@ -22,7 +24,7 @@ pub(crate) enum WriteError {
     #[error("too few of this key's future owners are reachable")]
     FewPendingOwners,
 
-    #[error("another node coordinates this key as well")]
+    #[error("another node coordinates this key at the same time as this node")]
     Rival,
     #[error("{have} of {need} other replicas accepted this node as coordinator")]
     FewGrants { have: usize, need: usize },
@@ -32,7 +34,9 @@ pub(crate) enum WriteError {
     FewAnswers { have: usize, need: usize },
     #[error("too few other replicas reported which coordinator wrote the current value")]
     WritersUnknown,
-    #[error("the other replicas took too long")]
+    #[error(
+        "the other replicas took too long to answer while this node was taking over as coordinator"
+    )]
     SlowTakeover,
 
     #[error("{have} of {need} replicas acknowledged it in time")]

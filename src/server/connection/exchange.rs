@@ -219,7 +219,7 @@ impl Connection {
     }
 
     fn close_for_memory(&self) -> End {
-        self.close_because("clients buffer more than maxmemory allows")
+        self.close_because("client buffers use more memory than maxmemory allows")
     }
 
     /// Charges this connection's buffers to the budget shared by all clients. Closes the connection if they outgrow the budget.

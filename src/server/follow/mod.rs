@@ -73,7 +73,10 @@ impl Server {
         session: &Session,
         stream: &mut Stream,
     ) {
-        tracing::info!("Follower {} asks for a snapshot", session.addr);
+        tracing::info!(
+            "Follower {} (a Redis replica or an export) asks for a snapshot",
+            session.addr
+        );
         client.state.lock().progress = Some(Box::new(FollowerProgress::new()));
         let wants = session.follower;
         // Redis Cluster tools request a snapshot from every node, so each node sends only its own slots.

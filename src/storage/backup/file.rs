@@ -117,7 +117,7 @@ impl BackupWriter {
         let too_long = || {
             io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "a frame is too long for a backup",
+                "a frame is too long for a backup file",
             )
         };
         let stored = self.format.pack(frame);

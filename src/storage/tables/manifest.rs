@@ -178,14 +178,17 @@ fn mend(tree: &Path) -> io::Result<()> {
         return Ok(());
     };
     let count = runs.len();
-    let spread = spread(&runs)
-        .ok_or_else(|| io::Error::other(format!("{count} runs of tables are too many to list")))?;
+    let spread = spread(&runs).ok_or_else(|| {
+        io::Error::other(format!(
+            "{count} sorted runs of tables are too many for the storage engine's manifest"
+        ))
+    })?;
     section.copy_from_slice(&spread);
     let next = number.saturating_add(1);
     replace_file(tree, "list.new", &format!("v{next}"), &list)?;
     replace_file(tree, "list.new", CURRENT, &naming(next, &list))?;
     tracing::warn!(
-        "{}: repaired the list of {count} runs of tables",
+        "{}: repaired the list of {count} runs of tables in the storage engine's manifest",
         tree.display()
     );
     Ok(())

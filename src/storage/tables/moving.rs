@@ -151,7 +151,7 @@ impl Tables {
         let damaged = || {
             Error::Io(std::io::Error::new(
                 std::io::ErrorKind::InvalidData,
-                "cannot read the record of which tables hold the rows",
+                "cannot read the saved compaction progress, which records which tables hold the rows",
             ))
         };
         if let Some(raw) = self.tree(Space::Node, 0).get(RESERVED_KEY)? {

@@ -153,8 +153,9 @@ impl RegionRows<'_> {
 
     fn head_of_range(&self, scan: &Scan) -> Result<Arc<Cell>, Fault> {
         self.state.check_fence(&scan.from)?;
-        let kin = RowKey::kin(&scan.from)
-            .ok_or_else(|| Fault::Store("a row range belongs to no key".into()))?;
+        let kin = RowKey::kin(&scan.from).ok_or_else(|| {
+            Fault::Store("cannot determine which key a scanned row range belongs to".into())
+        })?;
         self.cache.head(self.store, kin)
     }
 

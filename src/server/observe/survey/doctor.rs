@@ -209,7 +209,7 @@ fn quorums(survey: &Survey) -> Vec<Finding> {
         }
         Some(bad(
             what,
-            "bring nodes back, and stop no other: redynamo help RedynamoQuorumAtRisk",
+            "bring the unavailable nodes back, and do not stop any other node: redynamo help RedynamoQuorumAtRisk",
         ))
     };
     survey.answered().filter_map(finding).collect()

@@ -24,7 +24,7 @@ pub(crate) enum RoleError {
     Refused { status: u16, code: String },
     #[error("sent a response without valid credentials")]
     Malformed,
-    #[error("needs the token in {}: {error}", .path.display())]
+    #[error("needs the token in {}, which cannot be read: {error}", .path.display())]
     TokenFile { path: PathBuf, error: io::Error },
 }
 
