@@ -135,7 +135,7 @@ fn settings_survive_a_cluster_restart_and_reach_restarted_and_new_nodes() {
     let own = ["--join", &seed, "--strict-databases", "3"];
     let mut new = Node::new(dir.path(), "new", &[&PATIENT[..], &own].concat());
     assert_eq!(setting(new.serve(), "strict-databases"), "all");
-    new.wait_until_it_says("but the cluster's 'all' holds");
+    new.wait_until_it_says("but the cluster's 'all' applies");
 }
 
 #[test]

@@ -79,7 +79,7 @@ const CHECKS: [(Check, &str); 17] = [
     (health, "all nodes have caught up and take writes"),
     (copies, "there are enough nodes and zones for all copies"),
     (clocks, "the clocks agree"),
-    (disks, "all disks have enough free space"),
+    (disks, "all nodes have enough free disk space"),
     (damage, "no stored data is known to be damaged"),
     (backups, "no backup has failed or is overdue"),
     (strain, "no node shows signs of overload"),
