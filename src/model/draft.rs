@@ -445,7 +445,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the changed rows and the last dot counter issued.
-    pub fn finish(self) -> (SmallVec<[Changed; 1]>, u64) {
+    pub fn finish(mut self) -> (SmallVec<[Changed; 1]>, u64) {
         if invariant::is_checking() {
             self.rows
                 .iter()
@@ -453,7 +453,7 @@ impl<'a> Draft<'a> {
         }
         // A loop moves each row less often than an iterator chain does.
         let mut changed = SmallVec::new();
-        for row in self.rows.into_rows() {
+        for row in self.rows.drain() {
             if row.is_changed() {
                 changed.push(row.finish());
             }

@@ -121,6 +121,10 @@ fn integer(value: i64, out: &mut BytesMut) {
 }
 
 fn line(mark: u8, text: &[u8], out: &mut BytesMut) {
+    // The reply to most writes needs no search for line ends.
+    if (mark, text) == (b'+', b"OK") {
+        return out.extend_from_slice(b"+OK\r\n");
+    }
     let mut text = text;
     while let Some((b'\r' | b'\n', rest)) = text.split_last().filter(|_| mark == b'-') {
         text = rest;

@@ -1,6 +1,7 @@
 //! `CLIENT PAUSE` and `DEBUG SLEEP`: commands wait until the pause expires or is lifted.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -16,13 +17,17 @@ use crate::commands::core::host::Pause;
 pub(super) struct PauseGate {
     latest: ArcSwapOption<Pause>,
     changed: Notify,
+    /// Whether a pause was ever set. Every command checks for a pause, and this is cheaper to read than `latest`.
+    was_used: AtomicBool,
 }
 
 impl PauseGate {
     /// The latest pause, which may have expired.
     #[inline]
     pub(super) fn latest(&self) -> Option<Pause> {
-        self.latest.load().as_deref().copied()
+        self.was_used
+            .load(Ordering::SeqCst)
+            .then(|| self.latest.load().as_deref().copied())?
     }
 
     #[inline]
@@ -33,6 +38,7 @@ impl PauseGate {
     /// Begins or lifts a pause. Two pauses combine into the later end and the stricter scope, as in Redis.
     pub(super) fn set(&self, pause: Option<Pause>) {
         let now = now_ms();
+        self.was_used.store(true, Ordering::SeqCst);
         self.latest.rcu(|latest| {
             let mut new = pause?;
             if let Some(old) = latest.as_ref().filter(|old| now < old.until_ms) {
@@ -46,6 +52,7 @@ impl PauseGate {
 
     /// Replaces the pause, and returns the previous one.
     pub(super) fn replace(&self, pause: Option<Pause>) -> Option<Pause> {
+        self.was_used.store(true, Ordering::SeqCst);
         let previous = self.latest.swap(pause.map(Arc::new));
         self.changed.notify_waiters();
         previous.as_deref().copied()

@@ -113,11 +113,13 @@ pub(super) fn put_frame(
     out.put_u64(sequence);
     out.put_u64(synced);
     for Change { space, key, value } in changes {
-        out.put_u8(*space as u8 | if value.is_none() { REMOVED } else { 0 });
-        out.put_u16(key.len() as u16);
-        out.put_u32(value.as_ref().map_or(0, Bytes::len) as u32);
-        out.put_slice(key);
-        out.put_slice(value.as_deref().unwrap_or_default());
+        let mut header = [*space as u8 | if value.is_none() { REMOVED } else { 0 }; 7];
+        let value = value.as_deref().unwrap_or_default();
+        header[1..3].copy_from_slice(&(key.len() as u16).to_be_bytes());
+        header[3..].copy_from_slice(&(value.len() as u32).to_be_bytes());
+        out.extend_from_slice(&header);
+        out.extend_from_slice(key);
+        out.extend_from_slice(value);
     }
     let sum = xxh3_64_with_seed(out.get(CHECKSUM_BYTES..).unwrap_or_default(), salt);
     if let Some(place) = out.first_chunk_mut() {

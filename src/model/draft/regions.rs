@@ -142,7 +142,7 @@ impl Draft<'_> {
     /// Returns the changed rows and the last dot counter of each region that the draft has changed.
     pub(crate) fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
-        for row in self.rows.into_rows() {
+        for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);
             if invariant::is_checking() {
                 row.check(context);

@@ -57,8 +57,8 @@ impl WorkingSet {
         self.rows.iter()
     }
 
-    pub(super) fn into_rows(self) -> impl Iterator<Item = Row> {
-        self.rows.into_iter()
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Row> {
+        self.rows.drain(..)
     }
 
     pub(super) fn head_row(&self, db: Db, key: &[u8]) -> Bytes {
