@@ -72,9 +72,9 @@ impl MaxData {
 pub struct EvictionRules {
     pub(crate) policy: Option<EvictionPolicy>,
     pub(crate) max_data: Option<MaxData>,
-    /// `maxmemory-samples`.
+    /// `maxmemory-samples`: the number of keys sampled when choosing a key to evict.
     pub(crate) samples: u64,
-    /// `lfu-log-factor`.
+    /// `lfu-log-factor`: the higher it is, the more accesses are needed to increment a key's LFU counter.
     pub(crate) log_factor: u64,
     /// `lfu-decay-time`; 0 for no decay.
     pub(crate) decay_minutes: u64,

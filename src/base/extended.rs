@@ -61,7 +61,8 @@ impl Extended {
         }
     }
 
-    /// Whether this is less than `other`. With gradual underflow, only equal numbers differ by zero.
+    /// Returns whether `self < other`, from the sign of their difference. This is exact, because with subnormal numbers the
+    /// difference of unequal values never rounds to zero.
     pub(crate) fn is_below(self, other: Self) -> bool {
         self.add(-other)
             .is_some_and(|it| it.negative && !it.is_zero())
@@ -605,7 +606,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_double_is_the_same_in_decimal_and_in_hexadecimal(bits: u64) {
+        fn decimal_and_hexadecimal_notations_of_a_double_parse_to_the_same_long_double(bits: u64) {
             let value = f64::from_bits(bits);
             prop_assume!(value.is_finite());
             prop_assert_eq!(parse(&format!("{value:.1074}")), parse(&hexadecimal_text(value)));
@@ -630,7 +631,7 @@ mod tests {
         }
 
         #[test]
-        fn sums_of_integers_are_rounded_once(a: u64, b: u64, shift in 0u32..60) {
+        fn long_double_addition_of_integers_returns_the_correctly_rounded_exact_sum(a: u64, b: u64, shift in 0u32..60) {
             let wide = u128::from(a) + (u128::from(b) << shift);
             let sum = parse(&a.to_string()).add(parse(&format!("0x{b:x}p{shift}"))).unwrap();
             prop_assert_eq!(sum, parse(&wide.to_string()));

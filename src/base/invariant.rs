@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_handler_receives_enforce_and_check_failures() {
+    fn failed_invariant_assertions_go_to_the_thread_local_handler_if_one_is_set() {
         thread_local! {
             static SEEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
         }

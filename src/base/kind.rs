@@ -98,7 +98,8 @@ impl Tag {
     pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
     /// The index of a stream's pending entries by consumer.
     pub(crate) const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
-    /// The tag of rows that record how much other nodes had incremented a removed element, in any collection type.
+    /// The tag of counter tombstones for elements of any collection type. They record which increments by other nodes an
+    /// element's removal has cancelled.
     pub(crate) const SEEN: Tag = Tag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.

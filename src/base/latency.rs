@@ -171,7 +171,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bucket_bound_exceeds_its_samples_by_at_most_an_eighth(us in 0u64..60_000_000) {
+        fn the_latency_histogram_rounds_a_duration_up_by_at_most_an_eighth(us in 0u64..60_000_000) {
             let bound = upper_bound(bucket_of(micros(us)));
             prop_assert!(micros(us) < bound, "{us} {bound:?}");
             prop_assert!(bound <= micros(us + us / 8 + 1), "{us} {bound:?}");
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn buckets_ascend_and_the_last_takes_everything_longer() {
+    fn latency_bucket_bounds_increase_and_huge_durations_fall_into_the_last_bucket() {
         assert!((1..BUCKETS).all(|at| upper_bound(at) > upper_bound(at - 1)));
         assert_eq!(bucket_of(Duration::from_secs(1 << 40)), BUCKETS - 1);
         assert!(upper_bound(BUCKETS - 1) >= Duration::from_secs(60));
     }
 
     #[test]
-    fn quantiles_are_close_upper_bounds() {
+    fn latency_quantiles_are_never_underestimated_and_at_most_a_seventh_too_high() {
         let mut window = DecayingWindow::default();
         assert_eq!(window.quantile(0.99), None);
         window.add(&(1..=1000).map(micros).collect());
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn old_samples_lose_weight() {
+    fn latency_quantiles_follow_recent_samples_as_old_ones_decay() {
         let mut window = DecayingWindow::default();
         window.add(&std::iter::repeat_n(micros(100), 1000).collect());
         for _ in 0..20 {

@@ -370,7 +370,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_a_float_or_refused_without_a_panic(text in "[-+0-9.exXpPinfatyINF]{0,24}") {
+        fn parsing_random_text_as_a_float_does_not_panic(text in "[-+0-9.exXpPinfatyINF]{0,24}") {
             let short = parse_f64(text.as_bytes());
             let long = parse_long_double(text.as_bytes());
             prop_assert!(short.is_none() || long.is_some(), "extended precision has the wider range");
@@ -389,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn sums_commute_and_integers_stay_exact(a in -(1i64 << 61)..1 << 61, b in -(1i64 << 61)..1 << 61) {
+        fn float_addition_is_commutative_and_exact_for_integers(a in -(1i64 << 61)..1 << 61, b in -(1i64 << 61)..1 << 61) {
             prop_assert_eq!(sum(&a.to_string(), &b.to_string()), Ok((a + b).to_string()));
             prop_assert_eq!(sum(&format!("{a}e-9"), &b.to_string()), sum(&b.to_string(), &format!("{a}e-9")));
         }
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn seventeen_digits_are_printed_as_c_prints_them() {
+    fn doubles_formatted_with_precision_17_match_c_printf() {
         for (value, digits, places) in [
             (0.1, "0.10000000000000001", "0.10000000000000001"),
             (1.0, "1", "1"),
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_or_infinite_sums_return_redis_errors() {
+    fn float_increment_returns_the_redis_error_for_invalid_operands_or_infinite_results() {
         for (current, increment, expected) in [
             ("abc", "1", "ERR value is not a valid float"),
             ("1", "nan", "ERR value is not a valid float"),

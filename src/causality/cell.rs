@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_keeps_common_and_concurrent_versions() {
+    fn cell_merge_keeps_every_version_that_neither_replica_has_deleted() {
         let (mut mine, mut known) = (cell([1, 2, 3]), clock([1, 2, 3, 4]));
         let (theirs, peer) = (cell([1, 4, 5]), clock([1, 2, 4, 5]));
         mine.merge(

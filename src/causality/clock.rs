@@ -157,7 +157,7 @@ impl Clock {
         for (actor, intervals) in &self.actors {
             out.put_u64(actor.0);
             put_varint(out, intervals.len() as u64);
-            // Intervals that are out of order could not be decoded.
+            // Fail now rather than write a clock that cannot be read back: the encoding requires ascending intervals.
             enforce!(
                 is_in_order(intervals),
                 "the intervals of actor {actor} are out of order"
@@ -228,8 +228,9 @@ impl FromIterator<Dot> for Clock {
 /// Merging two clocks inserts up to this many intervals one by one. Longer lists are merged in one pass.
 const FEW: usize = 8;
 
-/// Returns whether one interval contains all of `low..=high`. Uses binary search because a clock can have one interval per row:
-/// the dots of a large collection arrive in any order during a sync, and a range tombstone written at that time keeps the gaps.
+/// Returns whether a single interval contains all of `low..=high`. Uses binary search, because there can be as many intervals as
+/// rows: a sync delivers a large collection's dots out of order, which leaves gaps in the clock, and a range tombstone written
+/// meanwhile copies those gaps.
 fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     // Nearly every lookup falls in the last interval.
     let last = intervals.last().filter(|(from, _)| *from <= low);
@@ -380,7 +381,7 @@ mod tests {
         }
 
         #[test]
-        fn intervals_neither_touch_nor_overlap(a in dots()) {
+        fn a_clock_coalesces_adjacent_and_overlapping_dot_intervals(a in dots()) {
             let (clock, _) = model(&a);
             for (_, intervals) in clock.iter() {
                 prop_assert!(intervals.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
@@ -419,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_tombstone_hides_all_versions_only_if_it_covers_the_clock() {
+    fn a_range_tombstone_hides_all_versions_only_if_it_contains_every_dot_seen_so_far() {
         let clear: Clock = [dot(1, 1), dot(1, 2), dot(2, 1)].into_iter().collect();
         assert!(clear_hides_all(&Clock::new(), &clear));
         assert!(clear_hides_all(

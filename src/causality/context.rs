@@ -123,7 +123,8 @@ impl Context {
         out
     }
 
-    /// Decodes the output of [`Context::body`]. Only [`Context::open`] verifies the MAC.
+    /// Decodes the output of [`Context::body`] without authenticating it. For a context from a client, use [`Context::open`],
+    /// which verifies the MAC.
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;

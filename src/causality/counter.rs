@@ -17,8 +17,9 @@ use super::dot::Dot;
 use super::payload::{CounterShare, Payload};
 use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
 
-/// The counter sums that a write replaced. Maps each counter share to the last dot counter and sum that the write saw. A share is
-/// identified by its first dot, and all its dots come from one actor.
+/// The increments that a write such as `SET` or `DEL` cancelled. For each counter share, identified by its first dot, this holds
+/// the latest version that the write saw: its dot's counter and its sum. The dot's actor is not stored, because all dots of a
+/// share have the same actor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
     #[expect(
@@ -33,7 +34,8 @@ impl Seen {
         self.shares.is_none()
     }
 
-    /// Iterates over the replaced counter sums as `(share id, dot counter, sum)`, sorted by id.
+    /// Iterates over the totals that counter shares had when they were overwritten or deleted, as `(share id, dot counter,
+    /// total)`, sorted by id.
     pub fn iter(&self) -> impl Iterator<Item = &(Dot, u64, i128)> {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
@@ -49,14 +51,14 @@ impl Seen {
         }
     }
 
-    /// Adds the counter sums that `other` records. Of two records for the same counter share, the later one is kept.
+    /// Merges the counter shares listed in `other` into this list. If both list a share, the more recent sum is kept.
     pub fn merge(&mut self, other: &Seen) {
         other
             .iter()
             .for_each(|(share, counter, sum)| self.note(*share, *counter, *sum));
     }
 
-    /// Returns the dot counter and sum recorded for `share`, one actor's part of a counter.
+    /// Returns the last dot counter and the sum that the write saw of one counter share, identified by its first dot `share`.
     pub fn of(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)
@@ -142,7 +144,7 @@ pub fn total<'a>(shares: impl Iterator<Item = &'a Version>, seen: &Seen) -> Opti
     total
 }
 
-/// Returns each per-actor sum that contributes to a counter, with the amount of it that SET or DEL cancelled, in dot order.
+/// Returns, in dot order, each live counter share's sum and the part of that sum that a `SET` or `DEL` has cancelled, if any.
 pub(crate) fn counted<'a>(
     shares: impl Iterator<Item = &'a Version>,
     seen: &Seen,
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_counter_tombstones_keeps_the_later_sum_not_the_larger() {
+    fn merging_counter_tombstones_keeps_the_newest_value_of_each_share_even_if_smaller() {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
         assert_eq!(
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn overwriting_a_counter_records_its_current_and_previously_replaced_sums() {
+    fn overwriting_a_counter_marks_both_live_and_already_deleted_shares_as_deleted() {
         let versions = [
             value(5, seen(&[(1, 3, 4)])),
             version(
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_share_is_identified_by_its_first_write() {
+    fn a_counter_share_keeps_the_dot_of_its_first_increment_as_its_id() {
         assert_eq!(
             share_of(&share(4, None, 1)).map(|(name, _)| name),
             Some(dot(4))

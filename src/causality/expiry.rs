@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn key_deadline_is_the_latest_value_deadline_or_else_the_key_level_expiry() {
+    fn a_key_expires_with_its_last_value_or_without_values_at_its_latest_expire_deadline() {
         assert_eq!(
             of_key(&[value(1, Some(50), None), value(2, Some(20), None)]),
             Deadline::At(50)

@@ -23,7 +23,8 @@ pub struct KeySummary {
     pub parts: SmallVec<[KindSummary; 1]>,
     /// The dots of versions that a range tombstone deleted but that may not be purged yet.
     pub hidden: Option<Clock>,
-    /// Whether this replica saves other actors' counter sums from a deleted collection, to resolve concurrent increments.
+    /// Whether this replica has saved the sums of other actors' counter shares from a deleted collection of this key. If such an
+    /// actor incremented concurrently, the saved sum shows how much the deletion cancelled.
     pub(crate) remembers: bool,
     /// Identifies the region's range tombstone at the time this summary was computed; 0 if there was none.
     pub(crate) under: u64,
@@ -39,7 +40,7 @@ pub struct KindSummary {
     pub count: u64,
     /// The number of metadata rows, such as a stream's consumer groups.
     pub(crate) side: u64,
-    /// The number of rows that hold counter increments or records of replaced ones.
+    /// The number of rows that hold a counter share, or that record the total of a share which was overwritten or deleted.
     pub(crate) shares: u64,
     /// The number of elements that have their own expiry time.
     pub(crate) ending: u64,
@@ -150,9 +151,9 @@ impl KindSummary {
         !self.is_there() && self.rows == self.shares
     }
 
-    /// Returns whether the rows may hold increments whose latest sum is unknown here: those of an actor other than `actor`, or
-    /// any at all if this node has lost data (`forgot > 0`). A deletion must record those sums, or a late update would restore
-    /// them.
+    /// Returns whether the collection may contain counters whose latest totals this node does not know: an actor other than
+    /// `actor` wrote to it, or this node has lost data (`forgot > 0`). A deletion must then record the amounts that it deletes,
+    /// or a delayed increment, which carries its actor's running total, would restore them.
     pub(crate) fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
         self.shares > 0
             && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))

@@ -23,9 +23,9 @@ pub enum Payload {
     CounterTombstone(Seen),
     /// The result of EXPIRE or PERSIST, which applies to the values that the command saw: see rule 10 (expiry).
     Expiry(Expiry),
-    /// Deletes a collection by superseding every element version that this clock contains: see rule 2 (range tombstones). It
-    /// stays in the head row until every owner's clock covers it. Only a tombstone that covers it, or a node that knows that all
-    /// owners have it, may supersede it.
+    /// Deletes a collection by superseding every element version whose dot is in this clock: see rule 2 (range tombstones). It
+    /// stays in the head row until every owner has seen all those dots. It may be replaced only by a range tombstone that
+    /// contains all its dots, and removed only by a node that knows that all owners have it.
     RangeTombstone(Clock),
 }
 

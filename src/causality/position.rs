@@ -23,7 +23,8 @@ pub(crate) struct Position(SmallVec<[Step; 1]>);
 struct Step {
     place: i64,
     actor: ActorId,
-    /// The dot counter of the write, negated if the element was inserted before its neighbour.
+    /// The dot counter of the inserting write, which with `actor` makes the position unique. It is negated for an insertion
+    /// before a neighbouring element, so that later insertions there sort first.
     counter: i64,
 }
 
@@ -77,7 +78,9 @@ impl Position {
         Position(above.iter().copied().chain([step(place)]).collect())
     }
 
-    /// Returns a path prefix and a number halfway between two list positions at level `depth`, or `None` if none fits.
+    /// Finds a list position between `left` and `right`. A position is a path of numbered components; this returns the first
+    /// `depth` components, and a number halfway between the neighbours' for the next one. Returns `None` if no number is free at
+    /// that depth.
     fn middle<'a>(
         left: &'a Position,
         right: &'a Position,
@@ -144,7 +147,8 @@ impl Position {
 }
 
 impl Step {
-    /// Returns a path component that sorts after this one, for appending to the list.
+    /// Returns the `Step` for a list element that the write `dot` appends after the element at `self`. Returns `None` if `place`
+    /// would overflow.
     fn behind(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: signed(dot),
@@ -160,7 +164,8 @@ impl Step {
         })
     }
 
-    /// Returns a path component that sorts before this one, for prepending to the list.
+    /// Returns a [`Step`] that sorts before this one, for the position of a list element written with `dot`. Returns `None` if
+    /// `place` would underflow.
     fn before(self, dot: Dot) -> Option<Step> {
         let next = Step {
             counter: -signed(dot),
@@ -176,7 +181,8 @@ impl Step {
         })
     }
 
-    /// Returns this path component with a new counter, if its actor is inserting again in the same direction.
+    /// Returns a copy of this component of a list position with `counter` as its counter, to continue one actor's series of
+    /// inserts. Returns `None` if `dot` has another actor, or if the direction (the counter's sign) differs.
     fn goes_on(self, dot: Dot, counter: i64) -> Option<Step> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(Step { counter, ..self })

@@ -22,7 +22,7 @@ pub struct ScoreReached {
     pub(crate) beside: u64,
 }
 
-/// Hashes the dots of the row's versions other than `own`.
+/// Hashes the dots of the row's versions other than `own`, to detect later changes that invalidate a stored score.
 pub(crate) fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exact_stored_score_is_used_unless_increments_are_concurrent() {
+    fn sequential_score_increments_round_one_by_one_and_concurrent_ones_are_summed_per_actor() {
         let base = Payload::Value(Value::plain("0.1".into()));
         let mut row = Cell::of([Version {
             dot: Dot::new(ActorId(1), 1),
@@ -95,7 +95,8 @@ mod tests {
             score: score.to_bits(),
             beside: beside(row.versions(), None),
         };
-        // The score is 0.1 + 0.2 + 0.3, added left to right. The increments alone sum to 0.2 + 0.3.
+        // A base score of 0.1 is incremented by 0.2 and then 0.3. The share stores both the sum of the increments (0.5) and the
+        // resulting score, which differs from 0.1 + 0.5 by rounding.
         let mine = share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3));
         let theirs = share(2, 7, 1.0, reached(1.1));
         row.insert(mine);

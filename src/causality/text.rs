@@ -104,7 +104,7 @@ pub struct Edited {
 /// A value expressed as its difference from a version that the same change supersedes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Patch {
-    /// The version to which the patch applies. `None` means zeros.
+    /// The version to which the patch applies. With `None`, the patch applies to a string of zero bytes.
     pub base: Option<Dot>,
     /// The length of the patched value.
     pub len: usize,
@@ -211,7 +211,8 @@ impl Text {
         writes.map(|(_, text)| text).chain(itself)
     }
 
-    /// Passes the value, or each write of a patch, to `other`, and substitutes any representation that it returns.
+    /// Changes how the bytes are represented. The callback `other` receives the whole value or, for a patch, each of its writes,
+    /// and returns a replacement, or `None` to keep that piece.
     pub(crate) fn replace_pieces<E>(
         &mut self,
         other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
@@ -496,7 +497,7 @@ mod tests {
                 edited.write(offset, bytes.into());
             }
             let mut read = vec![0; len];
-            // Apply the writes in reverse order, so that any overlap would change the result.
+            // `writes_in` must return disjoint writes. Apply them in reverse order, so that an overlap would make the test fail.
             let found: Vec<_> = edited.writes_in(start..start + len).collect();
             found.into_iter().rev().for_each(|(at, bytes)| lay_over(&mut read, start, (at, bytes)));
             prop_assert_eq!(read, &plain[start..start + len]);

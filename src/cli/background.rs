@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_waits_until_node_is_ready_exits_or_times_out() {
+    fn daemonizing_parent_returns_on_node_readiness_node_exit_or_timeout() {
         let long = Duration::from_secs(60);
         assert!(seen_through(&format!("echo {READY} >&2; exec sleep 1"), long).is_ok());
         assert_eq!(

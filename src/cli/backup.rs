@@ -224,7 +224,7 @@ pub(super) async fn restore(
             doubted.map(|coverage| format!("The backup may lack keys: {}", coverage.gaps())),
         );
     }
-    // A partial restore needs an intact file on some node, not on each.
+    // If some node has restored data, a node whose backup files are all damaged does not make the restore fail.
     let counts = |one: &&NodeOutcome| restored.is_none() || !one.is(KnownError::AllDamaged);
     let why = outcomes.iter().filter(counts).find_map(NodeOutcome::why);
     Ok(Report {

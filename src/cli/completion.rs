@@ -42,7 +42,7 @@ pub(super) async fn until_known_to_all(
     client: &mut NodeClient,
     entrance: &Entrance,
 ) -> io::Result<()> {
-    // The command has succeeded, even if the user lacks permission to list the members.
+    // Ignore a failure to list the members, such as a missing permission: the operator's command has already succeeded.
     let members = client.ask(&["DYNAMO.NODES"]).unwrap_or(Reply::Nil);
     let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
     let mut behind: Vec<_> = items(&members)

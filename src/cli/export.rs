@@ -229,7 +229,7 @@ impl Output {
 impl Drop for Output {
     fn drop(&mut self) {
         if let Some((partial, _)) = &self.rename {
-            // After a successful rename, the temporary file does not exist.
+            // Remove the temporary file of an unfinished export. Ignore errors: a finished export has already renamed the file.
             let _ = fs::remove_file(partial);
         }
     }

@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_can_be_pasted_into_a_shell() {
+    fn arguments_of_printed_commands_are_shell_quoted_where_needed() {
         assert_eq!(shell_quoted("--dir"), "--dir");
         assert_eq!(shell_quoted("it's $x"), r"'it'\''s $x'");
         assert_eq!(shell_quoted(""), "''");

@@ -39,7 +39,7 @@ pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
         .iter()
         .chain(&config.peer_bind)
         .map(|bind| &bind.host);
-    // An IPv6 address has two colons or more.
+    // Reject a host that includes a port or a slash. Exactly one colon indicates a port, since an IPv6 address has at least two.
     let is_more = |host: &&String| host.matches(':').count() == 1 || host.contains('/');
     match bound.chain(&config.announce_ip).find(is_more) {
         None => Ok(()),

@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dash_reads_the_standard_input() {
+    fn a_dash_argument_reads_the_configuration_from_standard_input() {
         assert_eq!(serving(&["-"]).config().maxclients, 77);
         assert_eq!(serving(&["-", "--maxclients", "5"]).config().maxclients, 5);
         assert_eq!(serving(&["--maxclients", "5", "-"]).config().maxclients, 5);

@@ -231,7 +231,8 @@ impl Order {
             ["restore", ..] => self.conclude(backup::restore(entrance, client, &words[1..]).await?),
             ["backups", ..] => Err(io::Error::other("redynamo backups")),
             ["layout", "stage", "remove" | "replace", ..] => {
-                // A staged removal takes the member out at once and defers only the new layout, so warn of data loss here.
+                // Warn of data loss now rather than at `layout commit`: staging a removal already removes the member from the
+                // cluster, and defers only the new layout.
                 warn_of_losses(&client.ask(&[&["DYNAMO.LAYOUT", "PLAN"], &words[2..]].concat())?);
                 self.show(&ask(client, &words)?);
                 until_known_to_all(client, entrance).await.map(|()| true)
@@ -615,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn planned_changes_that_remain_staged_are_reported() {
+    fn requested_layout_changes_that_were_not_applied_are_reported() {
         let list =
             |all: &[&'static str]| Reply::array(all.iter().map(|one| Reply::bulk_static(one)));
         let plan = Reply::map([("changes", list(&["LEAVE b", "REPLICAS 5"]))]);

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_in_any_argument_form_are_hidden_and_restored() {
+    fn command_line_secrets_are_moved_to_environment_variables_and_read_back() {
         let typed = "redis://:hush@x,--requirepass,--hush,--cluster-secret=hush,--tls-key-file-pass hush,-a,hush,--user,app,>hush,--port,1";
         let typed: Vec<String> = typed.split(',').map(str::to_owned).collect();
         let (shown, variables) = conceal(&typed);

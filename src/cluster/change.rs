@@ -47,8 +47,8 @@ pub enum LayoutStep {
     Flipped = 2,
 }
 
-/// A member's progress in a layout change: (number of member removals that it knew of, phase reached). In a merge, the report
-/// with more removals wins, even if its phase is earlier.
+/// A member's report of its progress in a layout change: (number of removed members that it knew of, phase reached). Of two
+/// reports from one member, the one with more removals is kept; the phase only breaks ties.
 type StepReport = (u64, LayoutStep);
 
 /// A layout change in progress.
@@ -105,8 +105,8 @@ impl LayoutChange {
         }
     }
 
-    /// Returns whether a partition is known to have switched to its new owners. Replacements for removed owners take over only
-    /// once one of them holds the partition.
+    /// Returns whether a partition is known to have switched to its new owners. If the removal of a member has altered the
+    /// planned owners, at least one of the new owners must also have fully copied the partition.
     pub fn has_flipped(&self, partition: Partition, course: &Course) -> bool {
         let owners = course.next.owners(partition);
         let is_held = || {
@@ -117,7 +117,8 @@ impl LayoutChange {
         self.flipped.contains(&partition) && (self.next.owners(partition) == owners || is_held())
     }
 
-    /// Records that `member` reached phase `step` while it knew of `removed` member removals. Returns whether that is new.
+    /// Records that `member` has reached phase `step` of the layout change, at a time when it knew of `removed` removed members.
+    /// Returns false if the same or a later report was already recorded.
     pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
         let reported = self.reported.get(&member).copied();
         let now = reported.max(Some((removed, step)));

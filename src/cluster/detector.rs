@@ -36,7 +36,8 @@ pub struct Health {
     pub ready: bool,
     /// The node counts in quorums: it has lost no acknowledged write, and its store has not failed (see rule 6 (amnesia)).
     pub votes: bool,
-    /// Which writes the node's store accepts. Only probes and `status` use this field; a 0.2.0 node neither sends nor reads it.
+    /// Which writes the node's store accepts, given its free disk space. Used only for health checks and `redynamo status`; a
+    /// 0.2.0 node neither sends nor reads it.
     pub room: FreeSpaceLevel,
 }
 
@@ -265,12 +266,12 @@ impl Detector {
         }
     }
 
-    /// Returns whether `node` reported within the timeout that it considers this node live.
+    /// Returns whether a ping from `node`, no older than the failure timeout, said that `node` considers this node live.
     pub(crate) fn has_asked(&self, node: NodeId, now: Duration) -> bool {
         self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
     }
 
-    /// Returns when the last report of `node` that it considers this node live expires.
+    /// Returns until when `node` is assumed to consider this node live: one failure timeout after it last said so.
     pub(crate) fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
@@ -292,7 +293,8 @@ impl Detector {
         // A call that could not be sent leaves the peer's liveness unknown: the link may still be connecting.
         peer.tried |= doubt == Doubt::Unanswered;
         if doubt == Doubt::Unsent {
-            // Failures within one ping period count as one, since a broken link reconnects faster than that.
+            // Treat the peer as refusing connections only after sends have failed for a whole ping period. A link that merely
+            // broke reconnects sooner.
             let first = *peer.unsent.get_or_insert(now);
             if now.saturating_sub(first) >= again {
                 peer.at = None;

@@ -85,7 +85,7 @@ fn live_peer_is_never_marked_down_in_a_day_with_20_percent_message_loss() {
 }
 
 #[test]
-fn extreme_message_loss_causes_false_alarms() {
+fn a_live_peer_is_wrongly_marked_down_at_80_percent_message_loss() {
     assert!(Watch::new(1, 0.8).false_alarms(1) > 10);
 }
 
@@ -175,7 +175,7 @@ fn incoming_ping_does_not_mark_its_sender_live() {
 }
 
 #[test]
-fn indirect_probes_distinguish_partition_from_crash_without_changing_liveness() {
+fn indirect_probes_tell_a_broken_link_from_a_crash_but_never_mark_a_peer_live() {
     let x = NodeId(7);
     let y = NodeId(8);
     let mut detector = Detector::new(TIMEOUT);
@@ -230,7 +230,7 @@ fn phi_approximates_negative_log10_of_the_normal_tail_probability() {
 }
 
 #[test]
-fn peer_is_reached_through_a_relay_unless_it_just_refused_a_connection() {
+fn peer_is_reached_through_a_third_node_unless_a_refused_connection_suggests_it_died() {
     let mut detector = Detector::new(TIMEOUT);
     let other = NodeId(70);
     let third = NodeId(71);

@@ -23,7 +23,8 @@ impl Succession {
         let keeps_ring_order = |Standing { member, .. }: &Standing| {
             member.features & (STEPS | SPREADS_COORDINATORS) != STEPS || member.cluster_port > 0
         };
-        // Keep preference list order if replication factors differ: only the first owners store every database.
+        // If databases have different replication factors, choose coordinators in preference list order instead of by name: only
+        // the first owners store every database.
         let mut members = Vec::new();
         if ring.dbs_with_own_n().is_empty() && !nodes.values().any(keeps_ring_order) {
             members.extend(ring.preference(Partition(0)));
@@ -34,8 +35,9 @@ impl Succession {
         }
     }
 
-    /// Returns the owners in the order in which they become coordinator. With all members arranged in a circle by name, the first
-    /// is the owner that follows the longest run of non-owners, so no member is favoured.
+    /// Returns the owners in the order in which they become coordinator. Picture all members in a circle, sorted by name: the
+    /// order follows the circle, starting at the owner that has the most non-owners directly before it. Unlike starting at the
+    /// lowest name, this favours no member.
     pub(crate) fn of(&self, owners: &[NodeId]) -> Owners {
         let mut owners = Owners::from_slice(owners);
         let (count, members) = (owners.len(), self.ranks.len());

@@ -1,8 +1,8 @@
 //! The active layout, the layout change in progress, and the staged changes. Nodes merge this state as they merge the member
 //! list.
 //!
-//! While a cluster holds no data, its layout is a pure function of the member set. Once recomputing the layout would move data,
-//! it is *settled* and changes only through a [`LayoutChange`].
+//! While a cluster holds no data, each node computes the layout from the member list alone. Once there is data that a new layout
+//! would move, the layout is fixed (*settled*), and changes only through a [`LayoutChange`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub struct Layouts {
 /// A member's requested placement in the next layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct StagedPlace {
-    /// The version of the request, incremented with every request about this member.
+    /// The version of this entry, incremented each time a placement is requested for the member.
     decision: u64,
     /// The requested weight and zone; `None` excludes the member from the layout.
     place: Option<Placement>,
@@ -63,7 +63,7 @@ pub struct Placement {
     pub zone: String,
 }
 
-/// The target of a staged layout change.
+/// What a staged layout change modifies: a member or a replication factor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject {
     Member(NodeId),
@@ -130,7 +130,8 @@ impl Layouts {
         self.change.as_ref()
     }
 
-    /// Returns whether the layout is still computed from the member set and no change was ever requested.
+    /// Returns whether no layout was ever stored and no layout change requested. Until then, the layout is derived from the
+    /// member list.
     pub(super) fn is_untouched(&self) -> bool {
         *self == Layouts::default()
     }
@@ -271,7 +272,8 @@ impl Membership {
         self.layouts.settled.is_none()
     }
 
-    /// Fixes `layout` as the active layout, unless one is fixed already. Only a layout change can then replace it.
+    /// Freezes `layout` as the active layout, so that only a layout change can replace it. Does nothing if a layout is already
+    /// frozen.
     pub fn settle_on(&mut self, layout: Arc<Layout>) {
         self.layouts.settled.get_or_insert(layout);
     }
@@ -519,7 +521,7 @@ impl Membership {
         }
     }
 
-    /// Returns whether a placement change was ever requested for a member.
+    /// Returns whether a layout edit, such as a new weight or zone, was ever staged for the member `id`.
     pub(crate) fn has_staged_edit(&self, id: NodeId) -> bool {
         self.layouts.edits.contains_key(&id)
     }

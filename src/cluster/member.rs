@@ -146,7 +146,7 @@ impl Member {
         self.put_with(&[], out);
     }
 
-    /// Encodes the member, followed by the extension bytes `more`, which only some versions read.
+    /// Encodes the member record, and embeds `more` in it as an optional field that older redynamo versions ignore.
     pub fn put_with(&self, more: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
         self.put_described(&mut own);
@@ -154,7 +154,7 @@ impl Member {
         own.put_u8(self.state as u8);
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
-        // Omit empty optional fields: versions that drop them would compute a different membership digest.
+        // Omit empty optional fields: older releases drop them, and would then compute a different membership digest.
         if self.tls_port != 0 || !more.is_empty() {
             put_bytes(&mut own, more);
             own.put_u16(self.tls_port);
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_conflict_only_if_members_match_and_layouts_differ() {
+    fn gossip_digests_conflict_only_if_the_same_membership_yields_different_layouts() {
         let all = of([member(1), member(2)]);
         let digest = all.digest(&all.settled());
         let mut wire = Vec::new();

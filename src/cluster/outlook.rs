@@ -1,7 +1,7 @@
 //! The data that nodes exchange with every ping: the members that they cannot reach, and their monotonic clocks.
 //!
-//! When one link is broken, all nodes keep the same coordinator, and reach it through a third node if they must. Two
-//! coordinators would keep deposing each other.
+//! If only one node's link to a coordinator is broken, that node reaches the coordinator through a third node instead of choosing
+//! another. Otherwise the two coordinators would keep deposing each other.
 
 use std::collections::BTreeMap;
 
@@ -85,8 +85,8 @@ impl Uptimes {
         sight.ahead = sight.ahead.max(ahead);
     }
 
-    /// Marks a peer's clock estimate as stale, since the peer may have rebooted. The estimate is used until the next reply;
-    /// otherwise commands on a new link would have no deadline.
+    /// Marks the estimate of a peer's uptime clock as stale, since the peer may have rebooted. The estimate stays in use until
+    /// the peer's next reply, because without one, commands forwarded on a new link could not be given a deadline.
     pub(crate) fn doubt(&self, node: NodeId) {
         self.0
             .lock()

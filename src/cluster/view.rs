@@ -205,8 +205,8 @@ impl ClusterView {
                     .filter(|standing| standing.live)
                     .map(|standing| standing.health)
             };
-            // A node that is reachable through a relay stays coordinator: two competing coordinators would keep deposing each
-            // other.
+            // Treat a node that is reachable only through a third node as ready, so that it remains coordinator. If this node
+            // chose another, the two coordinators would keep deposing each other.
             let is_vouched_for = |id: NodeId| {
                 nodes
                     .get(&id)
@@ -266,7 +266,8 @@ impl ClusterView {
             .preference(partition)
             .iter()
             .filter(|id| **id != self.me);
-        // If this node does not count in quorums, any node that does count stands in for it and becomes a second replica.
+        // A sole owner is not always the only replica: while it is excluded from quorums, writes also go to a stand-in, if one is
+        // available.
         let sits_alone = self.counts(self.me) || !others.into_iter().any(|id| self.counts(*id));
         match self.ring.owners(partition) {
             [first, more @ ..]
@@ -528,7 +529,8 @@ impl ClusterView {
         self.ring.partitions().iter().filter(leads).count()
     }
 
-    /// Returns the first partition that has the same owners as `partition`.
+    /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
+    /// share these owners.
     pub(crate) fn group(&self, partition: Partition) -> Partition {
         self.epoch
             .groups

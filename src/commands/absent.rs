@@ -74,7 +74,7 @@ const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join m
 
 const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its share, DYNAMO WEIGHT changes it";
 
-/// Returns the reason why a command is always refused, or its alternative.
+/// Returns the explanation for a command that is always refused: why, or what to use instead. Empty for other commands.
 pub(super) fn instead_of(name: &str) -> &'static str {
     REFUSED
         .iter()

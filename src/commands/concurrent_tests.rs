@@ -331,7 +331,7 @@ fn type_conflict_can_be_resolved_to_either_type() {
 }
 
 #[test]
-fn deleting_a_conflicting_type_keeps_concurrently_added_members() {
+fn resolving_a_type_conflict_by_deleting_the_set_keeps_concurrently_added_members() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     sides[0].run("SET k v");
     sides[1].run("SADD k a b");

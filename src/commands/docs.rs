@@ -88,7 +88,8 @@ fn docs(spec: &'static Spec) -> Reply {
     }
     let arguments = parse(spec);
     if !arguments.is_empty() {
-        // Number the key arguments for `key_spec_index`. Commands with one key specification per key have no nested keys.
+        // Compute each argument's `key_spec_index`. Counting top-level key arguments suffices: no command with several key
+        // specifications has a key inside a nested argument.
         let mut keys = 0;
         let arguments = arguments.into_iter().map(|one| {
             let at = if spec.access.len() > 1 { keys } else { 0 };

@@ -157,7 +157,8 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     events
 }
 
-/// Returns whether a command can write a key's rows without a change that `WATCH` should detect.
+/// Returns whether a command may write rows without modifying the key in Redis' sense, such as `SADD` of an existing member. Such
+/// a write must not abort a transaction that watches the key.
 pub(crate) fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
@@ -339,7 +340,8 @@ fn class_of(spec: &Spec) -> Classes {
     }
 }
 
-/// The events that a command declares for one key.
+/// Returns the names of the keyspace events that the command's declaration specifies for one key. The default is the command's
+/// name.
 fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
     match call.spec.events {
         Some(Events::Computed(names)) => names(call, became, now)

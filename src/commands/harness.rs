@@ -265,7 +265,7 @@ impl TestReplica {
         other.receive(&self.news());
     }
 
-    /// Removes and returns the unsent changes.
+    /// Returns the row changes made since the last call, for a test to deliver to another replica.
     pub(crate) fn news(&mut self) -> Vec<News> {
         std::mem::take(&mut self.untold)
     }

@@ -131,7 +131,8 @@ impl World {
         received.insert(self.history.len() - 1);
     }
 
-    /// Delivers to replica `side` the changes of replica `from` that it lacks, in an order permuted by `turn`.
+    /// Delivers to replica `side` the changes that replica `from` has and `side` lacks. The number `turn` varies the delivery
+    /// order: the list is rotated by it, and reversed if it is odd.
     fn receive(&mut self, side: usize, from: usize, turn: usize) {
         let mut new: Vec<usize> = self.sides[from]
             .1

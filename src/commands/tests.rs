@@ -582,7 +582,7 @@ fn read_and_write_flags_match_the_handler_type() {
 }
 
 #[test]
-fn every_lookup_of_a_command_finds_the_same_declaration() {
+fn command_lookup_by_name_returns_the_table_entry_itself_and_not_a_copy() {
     for spec in super::everything() {
         let found = super::by_full_name(spec.full_name().as_bytes()).unwrap();
         assert!(

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_override_aws_variables_and_credentials_are_never_mixed() {
+    fn s3_settings_override_aws_variables_and_a_configured_key_ignores_aws_session_token() {
         let environment = [
             ("AWS_REGION", "eu-west-1"),
             ("AWS_ENDPOINT_URL", ""),

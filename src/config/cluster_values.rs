@@ -26,7 +26,8 @@ wire!(struct SettingRecord { setting, stamp });
 pub(crate) struct ClusterValues {
     /// Sorted by name. Unknown settings from newer versions are kept and propagated.
     records: Vec<SettingRecord>,
-    /// The last value of each setting in the node's local configuration; `None` before the first start.
+    /// The value that the local configuration last gave each setting at startup, kept to detect an operator's edits at the next
+    /// start. `None` before the first start.
     declared: Option<Vec<SettingText>>,
     /// The values written by `CONFIG REWRITE`. Finding them in the file at the next start does not count as an operator's edit.
     rewritten: Vec<SettingText>,

@@ -95,7 +95,7 @@ pub(crate) fn nearest_of<'a>(
     known
         .into_iter()
         .map(|known| (edits(name, known), known))
-        // Two swapped letters count as two edits, but are a single typo.
+        // Also suggest a name that differs by two swapped letters: that is a single typo, although its edit distance is 2.
         .filter(|(distance, known)| {
             *distance <= allowed || *distance == 2 && letters(known) == letters(name)
         })

@@ -106,7 +106,8 @@ mod tests {
         );
     }
 
-    /// Valkey 8's default file sets two directives unknown to Redis 7.2. Debian's version also sets `daemonize`.
+    /// Debian's `valkey.conf` for Valkey 8 must load without warnings, although it sets `daemonize` and two directives that Redis
+    /// 7.2 lacks.
     #[test]
     fn packaged_valkey_conf_loads() {
         let text = "bind 127.0.0.1 -::1\nprotected-mode yes\nport 6379\ndaemonize yes\nsupervised auto\n\

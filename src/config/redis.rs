@@ -34,7 +34,8 @@ pub(super) const PROTECTED_ACTION: &[&str] = &["no", "yes", "local"];
 const SANITIZE: &[&str] = &["no", "yes", "clients"];
 const SHUTDOWN: &[&str] = &["default", "save", "nosave", "now", "force"];
 
-/// Directives whose harmless value is accepted and whose other values are refused with a reason.
+/// Redis directives for unsupported features. A value that turns the feature off is accepted; any other is refused with an
+/// explanation.
 pub(super) const REFUSED: &[Directive] = &[Directive {
     meaning: Meaning::Refused,
     doc: "redynamo nodes have no master or replica roles: use 'join host:peer-port' to make a cluster",

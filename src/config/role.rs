@@ -18,7 +18,7 @@ pub(crate) enum RoleSource {
         session: String,
         token_file: PathBuf,
     },
-    /// The agent of ECS or of EKS Pod Identity.
+    /// Credentials come from the container agent of Amazon ECS or EKS Pod Identity.
     Container {
         /// The URL of the credentials.
         url: String,

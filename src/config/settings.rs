@@ -96,7 +96,8 @@ impl Settings {
         &self.users.declared
     }
 
-    /// Returns a configured ACL user as it would be under `acl-pubsub-default allchannels`; only if that setting is absent.
+    /// Returns a configured ACL user as it would be under `acl-pubsub-default allchannels`, or `None` if that setting is given
+    /// explicitly. The caller uses it so as not to treat a user as edited when only the default channel access differs.
     pub(crate) fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }
@@ -161,7 +162,8 @@ impl Settings {
             .and_then(|()| Config::from_values(&next))
             .map_err(|unfit| failed(unfit.name, &unfit.why))?;
         if config.cluster_secret.is_none() && self.config().cluster_secret.is_some() {
-            // Without a secret, the already bound peer port would accept unauthenticated remote peers.
+            // Refuse to remove the secret: the peer port is already listening, and would then accept unauthenticated remote
+            // peers.
             return Err(failed(
                 "cluster-secret",
                 "the secret of a running node can be changed, but not removed",
@@ -590,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn watchers_see_each_change() {
+    fn config_set_passes_the_new_value_to_registered_callbacks() {
         let settings = settings();
         let seen = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&seen);
@@ -621,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_without_a_file_is_refused() {
+    fn config_rewrite_fails_if_the_node_has_no_config_file() {
         assert_eq!(
             settings().rewrite(&Declared::new()),
             Err("ERR The server is running without a config file".to_owned())

@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn named_directives_can_be_removed_from_arguments() {
+    fn removing_flags_from_a_command_line_keeps_the_other_flags_and_their_values() {
         let given = strings(&[
             "--port",
             "1",

@@ -103,7 +103,8 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
 /// The largest allowed quorum; see `replicas`.
 const MAX_QUORUM: u8 = 16;
 
-/// Parses `database-quorum`, sorted by database. Unlisted databases keep their R and W; an empty value clears all.
+/// Parses the `database R W` triples of `database-quorum`, merges them into the `previous` value, and returns the result sorted
+/// by database. An empty value removes all triples.
 pub(super) fn database_quorums(words: &[String], previous: &str) -> Result<String, String> {
     if words.iter().all(String::is_empty) {
         return Ok(String::new());
@@ -250,7 +251,8 @@ pub(super) fn replica_of(words: &[String], _previous: &str) -> Result<String, St
     Ok(format!("{host} {port}"))
 }
 
-/// Parses `sentinel-master-name`. Names are split at commas and whitespace, which would break events and `INFO`.
+/// Parses `sentinel-master-name`. Commas and whitespace separate names, because a name that contained them would break the format
+/// of events and `INFO`.
 pub(super) fn master_names(words: &[String], _previous: &str) -> Result<String, String> {
     let is_separator = |letter: char| letter == ',' || letter.is_whitespace();
     let names = words.iter().flat_map(|word| word.split(is_separator));
@@ -327,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn output_limits_change_only_the_classes_they_name() {
+    fn setting_output_buffer_limits_leaves_unlisted_client_classes_unchanged() {
         let default = "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60";
         let expected = "normal 1024 0 5 slave 1 2 3 pubsub 33554432 8388608 60";
         assert_eq!(

@@ -57,7 +57,7 @@ pub(crate) enum Reload {
     Memory,
     /// The threshold of `LATENCY`.
     LatencyMonitor,
-    /// The sampling of traces.
+    /// The fraction of commands whose traces are exported (`trace-one-in`).
     Tracing,
     SlowLog,
 }
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_in_any_case_and_by_alias() {
+    fn directive_lookup_ignores_case_and_accepts_aliases() {
         assert_eq!(find("PORT").map(|directive| directive.name), Some("port"));
         assert_eq!(
             find("hash-max-ziplist-entries").map(|directive| directive.name),

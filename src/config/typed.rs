@@ -91,7 +91,8 @@ pub struct Config {
     /// The number of zones that must acknowledge a write.
     pub(crate) write_zones: u8,
     pub(crate) read_leases: bool,
-    /// Whether the first owner of each partition coordinates it.
+    /// Whether to spread coordination over all nodes, by making each partition's first owner its coordinator
+    /// (`spread-coordinators`).
     pub(crate) spread_coordinators: bool,
     /// Per-database quorums as (database, R, W), sorted by database.
     pub database_quorums: Vec<(u8, u8, u8)>,
@@ -424,7 +425,8 @@ impl Config {
         Ok(())
     }
 
-    /// Without a secret a node trusts every peer, so only this machine may connect.
+    /// Rejects non-loopback `peer-bind` and `join` addresses unless `cluster-secret` is set, because a node without a secret
+    /// trusts every peer.
     fn check_secret(&self) -> Result<(), Unfit> {
         if self.cluster_secret.is_some() {
             return Ok(());
@@ -475,7 +477,7 @@ fn derived_port(
     if let Some(port) = non_zero(values.number(name)?) {
         return Ok(Some(port));
     }
-    // Subtract the offset if adding it would exceed 65535.
+    // The default port is `base + offset`, or `base - offset` if the sum would exceed 65535.
     Ok(base.map(|base| {
         base.checked_add(offset)
             .unwrap_or(base.saturating_sub(offset))

@@ -162,7 +162,7 @@ pub(crate) struct OutputLimit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StrictDatabases {
     All,
-    /// The listed databases, in ascending order; usually empty.
+    /// Only these databases use strict quorums. The list is sorted, and usually empty.
     These(Vec<u8>),
 }
 

@@ -12,7 +12,7 @@ use crate::commands::acl::{Declared, User, is_word};
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
     pub(super) declared: Declared,
-    /// The configured ACL users as they would be under `acl-pubsub-default allchannels`; only if that setting is absent.
+    /// The same users, parsed as if `acl-pubsub-default` were `allchannels`. `None` if that setting is given explicitly.
     pub(super) with_all_channels: Option<Declared>,
 }
 
@@ -88,7 +88,8 @@ pub(crate) fn read_file(path: &Path, all_channels: bool) -> Result<Declared, Str
 
 /// Parses the content of an ACL file. `file` names it in errors.
 pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, String> {
-    // Key and channel patterns may contain arbitrary bytes.
+    // Decode the file only if it is UTF-8 or UTF-16. Otherwise keep its bytes unchanged, since key and channel patterns may be
+    // binary.
     let is_text =
         str::from_utf8(bytes).is_ok() || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let bytes = if is_text {
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn acl_user_that_does_not_round_trip_is_not_written() {
+    fn saving_an_acl_user_fails_if_its_rules_would_not_parse_back_unchanged() {
         let user = User::new(false)
             .with(&["(~a) +get)".into()], false)
             .unwrap();

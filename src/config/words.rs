@@ -158,7 +158,7 @@ mod tests {
         }
 
         #[test]
-        fn no_line_makes_the_splitter_panic(line in any::<String>()) {
+        fn splitting_an_arbitrary_config_line_into_words_does_not_panic(line in any::<String>()) {
             let _ = split(&line);
         }
     }

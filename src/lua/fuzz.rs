@@ -17,7 +17,7 @@ use crate::resp::{Arguments, Reply};
 const USUAL: u64 = 5_000;
 /// The number of inputs per script run.
 const BATCH: u64 = 1_000;
-/// Longer than any batch takes on a busy machine.
+/// The time limit for one batch of fuzz inputs. It is long enough not to expire on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Seed inputs to mutate: JSON, MessagePack and packed C structs.

@@ -25,7 +25,7 @@ pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
     shares: AtomicUsize,
-    /// The maximum number of entries in a queue. Only [`Budget::enter`] checks this limit.
+    /// The maximum number of [`Share`]s that may exist at once. Only [`Budget::enter`] checks this limit.
     max_shares: usize,
 }
 

@@ -1,8 +1,8 @@
 //! Headroom: the memory that the process may still take under `maxmemory`, and what running work has claimed of it.
 //!
-//! Caches and queues have fixed shares. The memory of a command or script is not known in advance, so it is limited by the free
-//! memory: as it grows, it reserves the same amount again for its result or commit, and is refused if that does not fit. Work
-//! that only scans rows does not grow, and is never refused.
+//! Caches and queues have fixed shares of `maxmemory`. A command or script is instead limited by the free memory, since its needs
+//! are not known in advance. For each byte that it allocates, it reserves another for its result or commit, and it is refused if
+//! that does not fit. Work that only scans rows accumulates no memory, and is never refused.
 //!
 //! Memory belongs to the process and not to a node, so there is one [`HEADROOM`]. Until a server gives it a limit
 //! everything fits. A thread that simulates a cluster [has its own](Headroom::separate_this_thread).
@@ -42,7 +42,8 @@ impl Deref for CurrentHeadroom {
 /// Functions that read memory usage from the kernel and the allocator.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MemoryGauge {
-    /// Returns the resident bytes. If they exceed the argument, it first tries to release memory.
+    /// Returns the process's resident memory in bytes. The argument is a threshold in bytes: above it, the function first tries
+    /// to release unused memory.
     pub(crate) resident: fn(usize) -> usize,
     /// Returns the bytes that this thread has allocated minus those that it has freed. The value wraps.
     pub(crate) taken_by_thread: fn() -> u64,
@@ -141,8 +142,8 @@ impl Headroom {
         self.is_beyond(self.limit())
     }
 
-    /// Returns whether resident memory exceeds `bytes`. Reservations are excluded, or one large command would make small ones
-    /// fail.
+    /// Returns whether resident memory exceeds `bytes`. Memory that is only reserved does not count, or one large command's
+    /// reservation would make small commands fail.
     #[inline]
     fn is_beyond(&self, bytes: usize) -> bool {
         let is_beyond = |gauge: &MemoryGauge| (gauge.resident)(bytes) > bytes;
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_that_does_not_grow_runs_despite_exhausted_memory() {
+    fn an_operation_that_needs_no_more_memory_continues_when_memory_is_exhausted() {
         let headroom = limited();
         TAKEN.set(50 * MIB);
         let mut growth = headroom.growth();
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn larger_buffers_are_refused_before_smaller_ones() {
+    fn as_memory_fills_up_large_buffers_are_refused_before_small_ones() {
         let headroom = limited();
         let refused = |taken| {
             TAKEN.set(taken * MIB);
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_everything_fits() {
+    fn without_a_memory_limit_allocations_of_any_size_are_allowed() {
         let headroom = Box::leak(Box::new(Headroom::new()));
         assert!(headroom.fits(usize::MAX) && !headroom.is_tight());
         assert_eq!(headroom.growth().keep(usize::MAX), Ok(()));

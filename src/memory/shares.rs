@@ -1,7 +1,8 @@
 //! Divides `maxmemory` among caches, memtables and queues.
 //!
-//! Each component gets a fixed share, because shrinking a cache frees few whole pages. The row cache does shrink to offset slow
-//! unbudgeted growth, such as fragmentation. Fast growth, as in a command, is limited by the [headroom](crate::memory).
+//! Each component gets a fixed share, because shrinking a cache on demand frees few whole memory pages. As an exception, the row
+//! cache shrinks to offset slow growth outside the shares, such as fragmentation. Fast growth, such as a command's allocations,
+//! is limited by the [headroom](crate::memory).
 
 const MIB: u64 = 1 << 20;
 /// The minimum effective `maxmemory`.
@@ -20,7 +21,8 @@ const CLIENT_BYTES: u64 = 12 << 10;
 pub(crate) struct MemoryShares {
     /// The limit for the whole process.
     pub(crate) all: u64,
-    /// Whether `maxmemory` is set. If not, the process limit excludes large values in flight, and exceeding it refuses no work.
+    /// Whether `maxmemory` is set. If not, `all` is only a target: large values in transit do not count towards it, and no
+    /// command is refused for exceeding it.
     pub(crate) is_set: bool,
     /// The size of the row cache.
     pub(crate) rows: u64,
@@ -95,8 +97,9 @@ impl MemoryShares {
         next.min(self.rows).max(self.min_rows)
     }
 
-    /// Returns the resident size at which work is refused: 2 % above `maxmemory`, so that small unchecked allocations stay within
-    /// 10 %. The store cannot shrink, so any extra memory that it was given at startup (`opened`) is added.
+    /// Returns the resident memory size at which work is refused. It is 2 % above `maxmemory`, so that even with small unchecked
+    /// allocations the process exceeds `maxmemory` by at most 10 %. `opened` holds the shares at startup: if the store's share
+    /// was larger then, the difference is added, since an open store cannot shrink.
     pub(crate) fn ceiling(&self, opened: &MemoryShares) -> usize {
         let beyond = opened.of_store().saturating_sub(self.of_store());
         let ceiling = self.all.saturating_add(self.all / 50 + beyond);
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn default_limit_is_a_quarter_of_ram_excluding_large_values() {
+    fn default_memory_budget_is_a_quarter_of_ram_plus_an_allowance_for_values_in_transit() {
         let shares = MemoryShares::within(GIB, None, None);
         assert_eq!((shares.all, shares.client_buffers), (GIB / 4, usize::MAX));
         assert!(
@@ -152,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn lowered_maxmemory_still_allows_for_store_memory_sized_at_startup() {
+    fn lowering_maxmemory_at_run_time_tolerates_the_larger_store_memory_fixed_at_startup() {
         let [opened, lowered] =
             [None, Some(200 * MIB)].map(|it| MemoryShares::within(16 * GIB, it, None));
         assert_eq!(opened.ceiling(&opened), usize::MAX);

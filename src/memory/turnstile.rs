@@ -24,7 +24,7 @@ pub(crate) struct Turnstile {
 }
 
 impl Turnstile {
-    /// Creates a turnstile whose permits are held for at most `longest`.
+    /// Creates a concurrency limiter. Work that runs for longer than `longest` continues, but no longer counts against the limit.
     pub(crate) fn new(longest: Duration) -> Turnstile {
         Turnstile {
             places: Semaphore::new(PLACES),
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn queued_work_starts_when_earlier_work_ends_or_its_permits_expire() {
+    async fn a_queued_task_starts_when_earlier_tasks_finish_or_hold_their_permits_too_long() {
         let (turnstile, began) = (Turnstile::new(Duration::from_secs(5)), Instant::now());
         let work = |(places, seconds)| {
             turnstile.pass_taking(places, async move {

@@ -466,7 +466,8 @@ mod tests {
                 !odd_units.iter().any(|unit| name.contains(unit)),
                 "{name}: base units only"
             );
-            // Timestamps, ages and estimates are gauges. Other durations are histograms or sums.
+            // A metric in seconds must be a histogram or a running total, unless its name marks it as a gauge: a timestamp, age
+            // or estimate.
             let is_gauge = ["_time_", "_age_", "_mean_", "_p99_", "_offset_", "_eta_"]
                 .iter()
                 .any(|word| name.contains(word));
@@ -480,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_words_and_help_is_a_sentence() {
+    fn metric_labels_are_lower_case_and_not_reserved_and_help_texts_are_sentences() {
         for Metric {
             name, labels, help, ..
         } in declared()

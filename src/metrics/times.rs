@@ -13,7 +13,8 @@ pub(crate) const BUCKETS_US: [u64; 16] = [
 
 /// The bucket that a time falls into.
 pub(crate) fn bucket_of(micros: u64) -> usize {
-    // Computed instead of searched, because every command runs this. Bounds double up to the thirteenth, then quadruple.
+    // Compute the index with a logarithm instead of searching `BUCKETS_US`, because this runs for every command. Each bound is
+    // twice the previous one up to index `DOUBLING`, and four times after that.
     let doublings = (micros.saturating_sub(1) / BUCKETS_US[0])
         .checked_ilog2()
         .map_or(0, |log| log as usize + 1);

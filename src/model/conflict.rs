@@ -7,7 +7,7 @@ use crate::causality::counter::{seen_over, share_of};
 use crate::causality::expiry::of_key;
 use crate::causality::{Cell, Dot, Payload, RowChange, Value, Version};
 
-/// The current state of the versions that one attempt of a command wrote.
+/// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteOutcome {
     /// The written versions are live, and no visible concurrent version exists.
@@ -72,7 +72,8 @@ impl Delta {
             .iter()
             .any(|version| goes_on_from(version, change))
         {
-            // A later version derives from this write, although the versions in between have not arrived yet.
+            // This is no conflict: the row holds a version that was derived from this write, for example by `APPEND`, although
+            // the versions in between have not arrived yet.
             WriteOutcome::Replaced
         } else {
             WriteOutcome::Contested

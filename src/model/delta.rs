@@ -20,10 +20,12 @@ pub struct Delta {
     /// Versions that the command saw and left in place, such as an increment's base value or the target of an EXPIRE. They are
     /// not conflicts. Set only for conditional commands.
     pub kept: Vec<Dot>,
-    /// The command's first dot, set if the command overwrote its own versions. Replicas never receive those versions, and must
-    /// not mistake them for missed writes. For a range tombstone, see [`Delta::dot_of_clear`].
+    /// The first dot that the command issued, set if it overwrote versions that it had written itself. Those versions are never
+    /// sent, and this dot lets replicas distinguish them from writes that they missed. In the delta of a flush the field has
+    /// another use: see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
-    /// The reply that replicas of version 0.2.0 return if the write is resent. Sent but not stored.
+    /// The write's reply, included for 0.2.0 replicas, which return it if the write is resent to them. This version does not
+    /// store it.
     pub answered: Option<Box<Answered>>,
 }
 
@@ -62,16 +64,16 @@ impl Delta {
         keys.unwrap_or_else(KeySet::all)
     }
 
-    /// Returns whether the delta contains only increments. Increments commute, so they are never rolled back; only the reply is
-    /// recomputed.
+    /// Returns whether the delta contains only counter increments. Increments commute, so after a conflict such a write is kept,
+    /// and only its reply to the client is recomputed.
     pub(crate) fn only_shares(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
             && self.rows.iter().all(|(_, change)| adds_shares(change))
     }
 
-    /// Returns the incremented counter rows if the command read a version that a replica with `clock` lacks. That replica must
-    /// fetch the rows, or a later `INCR` there could return the same number again.
+    /// Returns the counter rows that a replica with `clock` must fetch: all that this delta increments, if the command read a
+    /// version that the replica lacks. Otherwise a later `INCR` on that replica could return the same number again.
     pub(crate) fn counters_ahead_of(
         &self,
         clock: &Clock,
@@ -144,8 +146,8 @@ impl Delta {
         put_dots(out, self.first.as_slice());
     }
 
-    /// Decodes the output of [`Delta::put`]. An older encoding lacks `first`, which is detected by the end of the message or
-    /// hint.
+    /// Decodes the output of [`Delta::put`]. Older releases omit the trailing field [`Delta::first`], so it is read only if bytes
+    /// remain.
     pub fn read(reader: &mut Reader) -> Decoded<Delta> {
         let region = read_region(reader)?;
         let clear = match reader.u8()? {

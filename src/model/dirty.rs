@@ -16,7 +16,7 @@ pub type FormerRows = BTreeMap<Bytes, Arc<Cell>>;
 /// A key that has changed.
 #[derive(Debug)]
 pub enum Dirty {
-    /// The whole key must be resent or deleted.
+    /// The follower needs the key's entire value, or a deletion if the key no longer exists.
     Whole,
     /// Only some rows of a collection have changed.
     Rows {

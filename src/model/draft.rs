@@ -195,8 +195,8 @@ impl<'a> Draft<'a> {
         &self.rows
     }
 
-    /// Returns whether the command's effect depends on a row that it read. This holds for all writes except a plain SET, and a
-    /// PUT or DEL with a client context.
+    /// Returns whether the command's effect depends on a row that it read. This is true of all writes except a plain `SET`, and a
+    /// `DYNAMO.PUT` or `DYNAMO.DEL` with a context.
     pub(crate) fn is_conditional(&self) -> bool {
         self.has_read
     }
@@ -295,7 +295,8 @@ impl<'a> Draft<'a> {
         Ok(self.row(key)?.cell.clone())
     }
 
-    /// Returns the committed cell of `key`, without marking the command as dependent on the data that it read.
+    /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
+    /// [conditional](Self::is_conditional).
     pub(crate) fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.head(&row)
@@ -451,7 +452,7 @@ impl<'a> Draft<'a> {
                 .iter()
                 .for_each(|row| row.check(self.scope.context()));
         }
-        // A loop moves each row less often than an iterator chain does.
+        // Use a plain loop, because an iterator chain would copy each row in memory more often.
         let mut changed = SmallVec::new();
         for row in self.rows.drain() {
             if row.is_changed() {
@@ -539,7 +540,8 @@ impl Row {
                 self.made.contains(&dot),
                 "version {dot} was added to its row but is not marked as new"
             );
-            // An actor may add only to its own running sum, and only if it cannot have lost updates. See rule 3 (counters).
+            // An actor may add only to its own counter share, and only if this node cannot have lost a later sum of that share.
+            // See rule 3 (counters).
             if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
                     share.actor == actor && share.counter > forgot,

@@ -384,7 +384,7 @@ fn copying_a_key_preserves_siblings_and_deadlines() {
 }
 
 #[test]
-fn a_write_with_a_context_supersedes_versions_that_arrive_later() {
+fn a_write_supersedes_the_versions_in_its_context_even_if_they_are_replicated_later() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
     let early = one.edit(|draft| set(draft, "k", "early"));
     let text = one.read(|draft| draft.seal(b"k").unwrap());
@@ -497,7 +497,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     )
 }
 
-/// Returns whether a dot is in a change, as new or as superseded.
+/// Returns whether any of the changes adds or supersedes the version `dot`.
 fn names(changed: &[Changed], dot: Dot) -> bool {
     changed.iter().map(Changed::change).any(|change| {
         change.superseded.contains(&dot) || change.new.iter().any(|version| version.dot == dot)
@@ -508,7 +508,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn changes_include_every_issued_dot_and_replicas_converge_after_a_sync(steps in steps()) {
+    fn deltas_list_every_issued_dot_and_replicas_that_exchange_them_converge(steps in steps()) {
         let mut sides = [Rows::new(1), Rows::new(2)];
         let mut untold: [Vec<Changed>; 2] = Default::default();
         for step in steps.iter().chain([&None]) {

@@ -11,7 +11,7 @@ use crate::causality::expiry::Deadline;
 pub struct Image {
     /// The value that a plain read returns.
     pub(crate) winner: (Bytes, Deadline),
-    /// The other siblings.
+    /// The values that are concurrent with `winner`.
     pub siblings: Vec<(Bytes, Deadline)>,
 }
 

@@ -46,8 +46,8 @@ pub struct Part {
 }
 
 impl Part {
-    /// Returns whether a majority of the owners decides this part. A part written to a sloppy quorum has no term: see rule 20
-    /// (sloppy parts).
+    /// Returns whether this part needs a majority of its region's owners to commit. A part written to a sloppy quorum does not,
+    /// and has no term: see rule 20 (sloppy parts).
     pub(crate) fn is_fenced(&self) -> bool {
         self.term != Term::NONE
     }
@@ -60,7 +60,7 @@ pub struct Intent {
     pub id: Part,
     /// The intent's parts after the first.
     pub further: Vec<Part>,
-    /// The parts in the step's other intents.
+    /// If the step has several intents, the parts that the others contain. The step's outcome depends on those parts too.
     pub elsewhere: Vec<Part>,
     /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply.
     pub replies: Bytes,
@@ -149,13 +149,13 @@ pub(crate) fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
         .find_map(|(number, reply)| (number == attempt).then_some(reply))
 }
 
-/// Creates a placeholder for a value of `len` bytes with the id `number`.
+/// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `number`.
 pub(crate) fn reference(number: u64, len: usize) -> Text {
     LargeText::Lent(Loan { number, len }).into()
 }
 
-/// Passes each new value or patch write of the delta, with its row key, to `other`, and substitutes any representation that it
-/// returns.
+/// Changes how a delta's new values are represented. Calls `other` with the row key and each value (for a patch, each written
+/// range), and replaces that data if `other` returns `Some`.
 pub(crate) fn replace_pieces(
     delta: &mut Delta,
     mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
@@ -198,7 +198,7 @@ pub(crate) fn delta_of(region: Region, first: Dot, changed: &[Changed]) -> Delta
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence {
     pub term: Term,
-    /// Contains the dots of the earlier proposals that are kept.
+    /// The dots of the writes proposed in earlier terms that the new coordinator accepts. All other such writes are rejected.
     pub kept: Clock,
 }
 
@@ -214,7 +214,8 @@ impl Fence {
 pub struct DotSource {
     /// The last dot already issued. The draft continues after it.
     pub last: Dot,
-    /// The dot counter up to which the coordinator may have lost its own counter increments.
+    /// The draft must not add to counter shares that the coordinator started up to this dot counter, because peers may hold later
+    /// totals that the coordinator has lost.
     pub forgot: u64,
     pub clock: Clock,
 }

@@ -45,8 +45,8 @@ pub struct HeldKind {
 }
 
 impl KeyContents {
-    /// Returns the type that ordinary commands see, which is the greatest `Kind` if there are several. Returns `None` if the key
-    /// is absent.
+    /// Returns the type that ordinary commands see, or `None` if the key is absent. If concurrent writes have left several types
+    /// in the key, the greatest `Kind` wins.
     pub fn kind(&self) -> Option<Kind> {
         self.parts
             .last()
@@ -85,7 +85,7 @@ pub(crate) fn has_ended(head: &Cell, now: u64) -> bool {
         Payload::Expiry(expiry) => expiry.deadline.is_some(),
         _ => false,
     };
-    // Evaluating at time 0 ignores expiry.
+    // The key has expired if it is absent now, but exists at time 0, before any deadline.
     head.versions().iter().any(may_end)
         && kind_of_head(head, now).is_none()
         && kind_of_head(head, 0).is_some()
@@ -330,7 +330,8 @@ pub trait KeyReader: ReadText {
                 let index = RowKey::element_of(&row);
                 let name = index.slice(END_BYTES.min(index.len())..);
                 let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
-                // Check the element itself, because its index row may predate an uncommitted change.
+                // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
+                // change.
                 let there = |at| Visible::of(cell.versions(), at).is_some();
                 if there(0) && !there(now) && (ended.len() as u64) < most {
                     ended.push(name);
@@ -614,7 +615,8 @@ impl View<'_> {
     }
 }
 
-/// Converts rows to visible elements. Stops after the first error, because the store would skip rows from there on.
+/// Converts rows to visible elements. Ends after yielding the first read error, because a scan that continued could silently omit
+/// rows.
 fn elements(
     rows: CellScroll,
     held: HeldKind,

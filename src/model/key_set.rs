@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_grows_too_large_keeps_all_its_keys() {
+    fn a_key_set_with_too_many_hash_ranges_collapses_into_one_that_covers_them_all() {
         let mut grown = set([1]);
         grown.join(&set((5..).step_by(2).take(MOST)));
         assert_eq!(grown.ranges[..], [(1, 3 + 2 * MOST as u64)]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_out_of_order_are_refused() {
+    fn decoding_a_key_set_with_overlapping_hash_ranges_fails() {
         let mut encoded = Vec::new();
         let ranges = smallvec![(5, 9), (9, 10)];
         KeySet { ranges }.put(&mut encoded);

@@ -15,8 +15,9 @@ pub(crate) const MOST: u64 = 512;
 /// The counter bit that marks a synthetic dot, which encodes an element's insertion order. Real counters never reach it.
 const MADE_UP: u64 = 1 << 63;
 
-/// Returns a synthetic dot that is unique to the write `next` and preserves the insertion position of `cell`. Returns `None` if
-/// another actor inserted the row, because counters of different actors are not comparable.
+/// Returns a synthetic dot with which an overwritten element keeps its place in insertion order. It is unique to the write
+/// `next`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element, because
+/// counters of different actors are not comparable.
 pub(crate) fn generation_in_place(cell: &Cell, next: Dot) -> Option<Dot> {
     let (first, _) = cell.versions().iter().find_map(first_write)?;
     let unique = Rng::new(next.actor.0).next_u64().wrapping_add(next.counter);

@@ -186,7 +186,7 @@ impl Moves {
         stored.at_rank(kin, kept.saturating_add(removed))
     }
 
-    /// Counts the stored rows before `row` that are not removed.
+    /// Counts the stored rows that sort before `row`, excluding those in `self.removed`.
     fn kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
         Ok(stored.rank(row)?.saturating_sub(self.removed.rank(row)))
     }

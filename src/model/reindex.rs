@@ -42,7 +42,8 @@ pub fn of_key(
     Ok(rebuilt)
 }
 
-/// Rebuilds one index row. Returns nothing if the row is correct or is no index row.
+/// Checks an index row against its element, and returns the row changes that repair it. The result is empty if `row` is correct
+/// or is not an index row.
 pub(crate) fn of_row(
     row_source: &mut impl RowSource,
     row: &Bytes,

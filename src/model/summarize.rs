@@ -281,7 +281,8 @@ pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &C
         .versions()
         .iter()
         .for_each(|version| part.note(version.dot, version.stamp.ms()));
-    // Also record the actors whose counter sums were overwritten, because deleting the collection must preserve those records.
+    // A version that overwrote a counter lists each actor's increments that it replaced. Add those actors to the key summary, so
+    // that deleting the collection keeps that list and the increments cannot reappear.
     let seen = after
         .versions()
         .iter()

@@ -43,7 +43,8 @@ pub enum Fault {
     /// A rank query paused while counting the rows of a large collection. The caller must retry to continue the count.
     #[error("the elements of a large collection are still being counted to determine ranks")]
     Uncounted,
-    /// The command will be restarted. Clients never see this error.
+    /// Evaluation was interrupted so that the command can be restarted, for example after fetching missing rows. Clients never
+    /// see this error.
     #[error("the command must be restarted")]
     Stopped,
     /// A large value exceeds the budget for in-flight data, or a command needs more memory than is free.
@@ -177,8 +178,8 @@ pub trait RowSource {
         ))
     }
 
-    /// Returns the keys of a database, and may stop once it has more than `most`. Returns `None` if this source cannot prevent
-    /// concurrent insertions.
+    /// Lists the keys of a database, for `SWAPDB`. May stop once it has more than `most`. Returns `None` if this row source
+    /// cannot lock the whole database, so that keys could be added meanwhile.
     fn keys_of(&mut self, _db: Db, _most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         Ok(None)
     }

@@ -85,8 +85,8 @@ impl<'a> Visible<'a> {
         self.shares
     }
 
-    /// Returns the winning value, plus the counter increments if it is an integer. For an incremented score, returns the encoded
-    /// score.
+    /// Returns the value that clients see: the winning sibling, plus any counter increments if it is an integer. For a sorted set
+    /// member whose score was incremented, returns the resulting score in its stored encoding.
     pub fn text(&self) -> Text {
         let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {

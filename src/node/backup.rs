@@ -49,7 +49,7 @@ const LAST_GOOD_KEY: &[u8] = b"last-backup";
 pub(crate) struct LastBackup {
     /// When the last verified backup began, in milliseconds since the Unix epoch.
     pub(crate) good_ms: Option<u64>,
-    /// Whether the latest attempt since the node started has failed.
+    /// Whether the latest backup since the node started has failed.
     pub(crate) failed: bool,
     /// Whether the latest backup is incomplete because too many nodes were down. Rewriting this node's file would not help.
     pub(crate) incomplete: bool,

@@ -33,7 +33,7 @@ use crate::replication::repair::sync::SyncError;
 use crate::replication::repair::throttle::Work;
 use crate::replication::step::takeover;
 
-/// The polling interval when there is no notification.
+/// How long the catch-up loop waits before it retries or checks for new work.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long background catch-up runs before this node retries the terms that it has failed to obtain.
 const RETRY: Duration = Duration::from_secs(5);
@@ -169,7 +169,8 @@ impl CatchUp {
             return self.become_ready();
         }
         if !behind.is_empty() && !self.liveness.is_known_to_all() {
-            // Do not sync yet: a peer that considers this node down would not send it the writes after the sync.
+            // Postpone the sync until all peers consider this node live. Until then they send it no new writes, so it would fall
+            // behind again.
             return self.replace_unproven_actor(recollection).await;
         }
         let holds = self.core.terms().claim(&coordinated).await;
@@ -192,7 +193,8 @@ impl CatchUp {
         self.become_ready();
     }
 
-    /// Waits until this node must claim a term: at once for a partition not in `tried`, and after [`RETRY`] for the others.
+    /// Waits until some partition needs this node to claim a term. Partitions in `tried`, whose claim was already attempted,
+    /// count only after [`RETRY`] has passed.
     async fn until_claim_is_due(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
@@ -257,7 +259,8 @@ impl CatchUp {
         }
     }
 
-    /// Whether earlier pulls of a partition are insufficient: its term was just granted (`holds`), or it is not caught up.
+    /// Returns whether a partition must be pulled even from peers that it was pulled from before. That is so if this node has
+    /// just obtained a term for it (listed in `holds`), or has not yet caught up on it.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
         holds.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
     }
@@ -285,8 +288,9 @@ impl CatchUp {
         }
     }
 
-    /// Whether every other owner of a partition is among `responders` or was removed. Waiting for removed owners would deadlock,
-    /// since only a caught-up node takes them out of the layout. This does not make the node authoritative.
+    /// Returns whether this node owns `partition` and every other owner is among `responders` or was removed from the cluster.
+    /// Waiting for removed owners would deadlock, since only a caught-up node takes them out of the layout. A true result does
+    /// not make this node authoritative.
     fn are_all_remaining_owners(&self, partition: Partition, responders: &[NodeId]) -> bool {
         let view = self.core.view();
         let is_awaited = |id: &NodeId| {
@@ -300,8 +304,9 @@ impl CatchUp {
         self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
     }
 
-    /// Confirms the actor id once enough owners were pulled from. A node that may have lost data also pulls from all stand-ins
-    /// and relearns its granted terms, and then counts in quorums again.
+    /// Advances this node's recovery after a start. Once it has synced from enough owners, it may write under its actor id again.
+    /// If it may have lost data, it counts in quorums only after it has also synced from all stand-ins and relearned the terms
+    /// that it granted.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
         if self.trusts_itself() || self.core.replica().identity().is_doubted() {
             return;
@@ -354,8 +359,9 @@ impl CatchUp {
             || others.iter().any(|peer| has_reported(peer) && counts(peer))
     }
 
-    /// Whether each partition was pulled from N − W + 1 voting owners, or from all other owners. During a layout change, this
-    /// applies to both the old and the new owner set, if this node is in it. Removed members are ignored.
+    /// Returns whether this node has synced enough to recover the writes that it may have lost: each partition from N − W + 1
+    /// voting owners, or from all other owners. During a layout change, this must hold for each owner set, old and new, that
+    /// includes this node. Removed members are ignored.
     fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
         let view = self.core.view();
         let enough = |region: Region, owners: &[NodeId], need: usize| {
@@ -365,7 +371,8 @@ impl CatchUp {
                 .iter()
                 .filter(|id| responders(id) == Some(&true))
                 .count();
-            // After replacing a damaged store, require a voting source. Otherwise emptied owners could confirm each other.
+            // After replacing a damaged store, require a response from an owner that counts in quorums. Otherwise owners that all
+            // lost their data could sync with each other and consider themselves caught up.
             let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
             has_source
                 && (votes >= need
@@ -411,7 +418,8 @@ impl CatchUp {
     }
 
     /// Pulls this node's partitions from all live members, which may hold data as stand-ins or former owners. Returns whether all
-    /// pulls succeeded. If too few owners remain, members that are down are required too.
+    /// pulls succeeded. If too few owners remain to recover from, returns false until every member has been pulled from,
+    /// including those now down.
     async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut Recollection) -> bool {
         let mine = self.held();
         for peer in self.core.others_live(self.core.me) {
@@ -432,8 +440,8 @@ impl CatchUp {
                 .all(|peer| recollection.stand_ins.contains(peer))
     }
 
-    /// Takes a new actor id if peers cannot confirm the current one in time. An unconfirmed id cannot be used for writes, and a
-    /// new id needs no confirmation.
+    /// Takes a new actor id if no peer confirms in time that this node's data is current. Writing under the old id could then
+    /// reuse the dots of lost writes, whereas a new id has issued none.
     async fn replace_unproven_actor(&self, recollection: &Recollection) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
         if self.core.replica().identity().is_proven() || !waited || !self.coordinates_anything() {

@@ -31,11 +31,11 @@ const WINDOW_BYTES: usize = 256 << 10;
 const WINDOWS: usize = 16;
 /// The initial and the maximum delay after a failed attempt.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// Dropping a region is one batch that delays all other writes. The node then pauses for this multiple of the time taken, up to
-/// this limit, so that fewer than 1 % of commands are affected.
+/// The pause after dropping a handed-off region, as (multiple of the time that the drop took, maximum pause). A drop delays all
+/// other writes, so the pause keeps the delayed commands below 1 %.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
 
-/// Exponential backoff: the next retry time and the current delay for each key.
+/// Exponential backoff for handoffs: the next retry time and the current delay for each item `K` whose last attempt failed.
 #[derive(Debug)]
 struct BackOff<K>(BTreeMap<K, (Instant, Duration)>);
 
@@ -61,8 +61,8 @@ impl<K: Ord + Copy> BackOff<K> {
     }
 }
 
-/// The owners that have pulled a region while it had this digest. Each is recorded with its incarnation, since a restart may lose
-/// the data.
+/// The progress of handing off a region: which owners have copied it from this node since its `digest` last changed. Each owner
+/// is recorded with its incarnation, because it may lose the copy in a restart.
 #[derive(Debug, Default)]
 struct Given {
     digest: (u128, u64),
@@ -170,7 +170,8 @@ impl Handoff {
             .collect();
         let time_limit = timeouts::node::hint_delivery(self.core.coordinator.timeout());
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
-            // If this node has become the only owner there are no calls: it has the delta already.
+            // `calls` is empty if this node has become the region's only owner. The hint then counts as delivered, since this
+            // node has already applied its delta.
             let answers = self
                 .core
                 .coordinator
@@ -190,8 +191,8 @@ impl Handoff {
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.core.view();
         let holders = view.holders(delta.region);
-        // The hint's target may have left, or stopped holding the region. It may also be this node, which can be both a stand-in
-        // in the old layout and an owner in the new one.
+        // Send the hint to all other nodes that hold the region if its intended owner has left, no longer holds the region, or is
+        // this node. The last case arises when a stand-in in the old layout is an owner in the new one.
         let is_peer = owner != self.core.me && view.nodes.contains_key(&owner);
         let to: Vec<NodeId> = if is_peer && holders.contains(&owner) {
             vec![owner]
@@ -251,10 +252,12 @@ impl Handoff {
         }
     }
 
-    /// Returns the pause after dropping a region, given the time that the drop `took`. It is zero if no clients could be delayed.
+    /// Returns how long handoff pauses after dropping a region, so that clients are not slowed down. The pause grows with the
+    /// time that the drop `took`, and is zero if no clients could be delayed.
     fn rest_after(&self, took: Duration, restoring: bool) -> Duration {
         if restoring {
-            // A restore waits for the handoff, and the usual pause would add seconds per region.
+            // Do not pause while a backup is being restored: the restore waits for the handoff, and would take seconds longer per
+            // region.
             return Duration::ZERO;
         }
         let slice = self.core.coordinator.throttle().slice();
@@ -314,7 +317,7 @@ impl Handoff {
     /// Drops a region if it still has this digest. Returns whether it was dropped.
     async fn forget(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
         let committer = self.core.replica().committer();
-        // A new layout may have made this node an owner of the region.
+        // Check again at the moment of dropping whether to keep the region: a new layout may have made this node an owner.
         let this = self.clone();
         let forget = move || {
             this.core
@@ -369,7 +372,8 @@ impl Handoff {
         let view = self.core.coordinator.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
-        // Start with the longest pull timeout, since no retry count is kept here to increase it gradually.
+        // A handoff doubles its pull timeout with each retry. This function makes only one attempt, so it uses the longest
+        // timeout at once.
         let mut given = Given {
             timeouts: timeouts::node::PULL_DOUBLINGS,
             ..Given::default()

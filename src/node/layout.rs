@@ -259,7 +259,8 @@ impl LayoutChanges {
         }
         let staged = membership.staged();
         let removed = |id: &NodeId| !is_present(membership, *id);
-        // Wait until the peers know this node's health. Otherwise they would find too few of the new owners available.
+        // This node joins the layout only after all peers know its health. Otherwise they would count it as unavailable, and find
+        // too few of the new owners for a quorum.
         let has_met = self.liveness.now()
             >= timeouts::node::first_contact(self.core.options.failure_timeout)
             && !self.core.is_isolated();
@@ -336,7 +337,8 @@ impl LayoutChanges {
         let mut all = true;
         for group in wanted.chunks(AT_ONCE) {
             let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
-            // Rotate the order of owners by partition to spread the load, since the first owner sends the most data.
+            // Pull each partition from its owners in turn. The owner asked first sends the most data, so vary it by partition to
+            // spread the load.
             for round in 0..group
                 .iter()
                 .map(|(_, owners)| owners.len())
@@ -368,7 +370,8 @@ impl LayoutChanges {
             coordinator.writer().note_inherited(|region| {
                 whole.contains(&region.partition) && !coordinator.view().load().owns_region(region)
             });
-            // Report success only if partitions were pulled. Otherwise the caller would busy-loop when no owner is left.
+            // Report success only if every partition of the group was pulled and new progress was recorded. Otherwise, with no
+            // owner left to pull from, the caller would retry without pausing.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
         }
         all
@@ -417,9 +420,10 @@ impl LayoutChanges {
         edit: &LayoutRequest,
         commit: bool,
     ) -> Result<(), LayoutError> {
-        // Removals always take effect: a removed member leaves the layout automatically, even if the proposal here fails.
+        // Removing a member always takes effect: it leaves the layout automatically, even if proposing the new layout fails
+        // below.
         let is_sure = matches!(edit, LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_));
-        // A removal does not require readiness: the remaining nodes may be unable to catch up until the member is removed.
+        // Allow a removal even if this node has not caught up, since it may be unable to until the dead member is removed.
         if is_sure {
             self.check_liveness_known()?;
         } else {
@@ -433,11 +437,13 @@ impl LayoutChanges {
                 let planned = next.planned(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
-            // Some owner must remain. A removal need only ensure that by itself, since other staged changes may wait for it.
+            // A member with non-zero weight must remain after all staged changes. A removal is also allowed if one remains after
+            // the removal alone, since the other staged changes may be waiting for it.
             if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
                 return Err(LayoutError::NoOwnersLeft);
             }
-            // Stage and propose atomically, or the automatic removal of a replaced member could start in between.
+            // Stage the edit and start its layout change in one membership update. Otherwise the automatic removal of a replaced
+            // member could start its own layout change in between.
             Ok(if commits && !subjects.is_empty() {
                 propose(next, &subjects)
             } else {
@@ -472,7 +478,7 @@ impl LayoutChanges {
         })
     }
 
-    /// Fails unless this node is ready, since it might not know of a layout change that other nodes have started.
+    /// Fails if this node is still catching up, because it may not yet know of a layout change that other nodes have started.
     fn check_informed(&self) -> Result<(), LayoutError> {
         if self.core.is_ready() {
             Ok(())

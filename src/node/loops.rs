@@ -27,7 +27,7 @@ const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
 const TURNS_TO_CHECKPOINT: u32 = 240;
 const WARM_UP_RETRY: Duration = Duration::from_secs(10);
-/// Purge iterations between two attempts to collect range tombstones.
+/// The purge loop tries to drop range tombstones that are no longer needed once in this many iterations.
 const TURNS_TO_FORGET: u32 = 10;
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
 const PURGE_BATCH: usize = 250;
@@ -157,7 +157,8 @@ impl Chores {
                 .pace_repair(if from.is_some() { PURGE_BATCH } else { 0 }, 0)
                 .await;
         }
-        // The purge must be committed before the record that these rows are hidden is dropped.
+        // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
+        // then.
         committer.wait(committer.last()).await.map_err(stored)?;
         self.core
             .replica()

@@ -90,7 +90,8 @@ impl Members {
 
     /// Merges a peer's membership into this node's.
     pub fn learn(&self, theirs: &Membership) {
-        // After the store is reopened, the stopped `Node` would mistake its successor for another process with the same id.
+        // Ignore gossip while stopping. Reopening the store creates a new `Node`, which this one would mistake for another
+        // process that uses its id.
         if self.core.is_stopping() {
             return;
         }
@@ -150,10 +151,11 @@ impl Members {
         }
     }
 
-    /// Acts on the peers' record of this node. The node shuts down if it was removed, or if another process started a later
-    /// incarnation under its id. If its own former incarnation is higher because the clock was set back, it takes a higher one.
+    /// Compares this node's member record with the one received from peers. Shuts the node down if it was removed, or if a later
+    /// incarnation with its id runs at another address. If the later incarnation has this node's address, for example because the
+    /// clock was set back, the node takes a still higher incarnation number.
     fn reconcile_own_record(&self, members: &mut Membership, own: Option<Member>) {
-        // A node that has left voluntarily is already shutting down.
+        // Do nothing if this node has left the cluster voluntarily, since it is already shutting down.
         let own = own.filter(Member::is_present);
         let (Some(own), Some(recorded)) = (own, members.members.get_mut(&self.core.me)) else {
             return;
@@ -212,8 +214,9 @@ impl Members {
         addresses
     }
 
-    /// Checks the incarnation under which peers last knew this node. If it is later than the one on disk, the disk is outdated or
-    /// another process used this id, so acknowledged writes may be missing.
+    /// Marks the disk as outdated if `former`, the last incarnation of this node that a peer knows, is later than the one
+    /// recorded on disk. The disk is then an old copy, or another process used this node's id, so acknowledged writes may be
+    /// missing.
     fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
         if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
@@ -304,7 +307,8 @@ impl Members {
                 name: newcomer.name.clone(),
                 by: id,
             };
-            // A node that has just started does not know which members are live.
+            // A newcomer may take a member's name only if that member is down. This node cannot tell until it has run for one
+            // failure timeout.
             let knows = self.liveness.now() >= self.core.options.failure_timeout;
             let free = id != self.core.me
                 && joining
@@ -444,8 +448,8 @@ impl Members {
         let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);
         if is_missed {
-            // Ping at once, or peers may keep sending this node commands for a node that it cannot
-            // reach.
+            // Ping at once, to tell peers which members this node cannot reach. Otherwise they may keep sending it commands to
+            // relay to those members.
             self.liveness.hurry();
         }
         if moved {
@@ -462,14 +466,16 @@ impl Members {
                 .filter(|node| node.live)
                 .map(|node| node.member.incarnation)
         };
-        // A node that restarted quickly was never seen as down, so incarnations are compared.
+        // Find the nodes that have just come up. Compare incarnations, because a node that restarted quickly was never seen as
+        // down.
         let came_up = new
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
         came_up.for_each(|id| self.core.terms().doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
-        // A starting node discovers its peers one by one, so a partition's coordinator may change several times.
+        // Send this node's terms to every new coordinator, even if this node was not the previous one: a starting node discovers
+        // its peers one by one, so its choice of coordinator may change several times.
         let changes_hands =
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
         let left = new
@@ -483,10 +489,12 @@ impl Members {
             .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.core.me);
-            // A layout change transfers all data to a new owner, so that owner needs no catch-up.
+            // Catch up only if the owners changed outside a layout change, since a layout change itself transfers all data to the
+            // new owners.
             let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
-            // Coordinating a region for its owners did not give this node all of its rows.
+            // A node that becomes an owner of a region is no longer authoritative, even if it was already the coordinator: as a
+            // non-owner it did not receive all of the region's rows.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
             let gains = || {
                 changing
@@ -582,7 +590,8 @@ impl Members {
     pub(super) fn past_epochs_have_ended(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
-        // Also wait for granted read leases to expire: their holder may be a removed node that is unaware of the new layout.
+        // Also wait until the read leases that this node granted have expired. A removed node that is unaware of the new layout
+        // could otherwise still use one to serve stale reads.
         past.is_empty() && !self.core.coordinator.given_leases().any_lasts()
     }
 
@@ -591,7 +600,8 @@ impl Members {
         self.membership.lock()
     }
 
-    /// Returns and clears the flag that peers know a later incarnation of this node than its disk records.
+    /// Returns whether peers have reported a later incarnation of this node than its disk records, and resets that flag. If so,
+    /// the disk may have been rolled back, and the node must switch to a new actor.
     pub(super) fn take_outlived(&self) -> bool {
         self.outlived.swap(false, Ordering::Relaxed)
     }

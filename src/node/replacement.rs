@@ -20,7 +20,8 @@ pub(crate) enum StoreKept {
     /// The membership is unknown, so an empty store could not rejoin the cluster.
     #[error("the data directory has no NODE file that lists other members to recover from")]
     NoMembers,
-    /// The named owner is down, is refilling its store, or must replace its store first.
+    /// This node must wait for the named owner, which is down, is refilling its store, or is due to replace its own damaged store
+    /// first.
     #[error("this node is waiting for {0} to be up and ready")]
     WaitsFor(String),
     /// The region has writes of which no other owner has a reliable copy.
@@ -52,11 +53,13 @@ pub(crate) fn check_other_owners(membership: &Membership, me: NodeId) -> Result<
 impl Node {
     /// Checks that the store may be replaced now.
     ///
-    /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. Replacement is then allowed
-    /// if intact owners have all data, or if this is the damaged owner with the lowest id and every write reached a second node.
+    /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
+    /// replaced in two cases: undamaged owners have all its data; or every write reached a second node, and this node has the
+    /// lowest id of the damaged owners.
     pub(crate) async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
         check_other_owners(&self.membership(), self.me)?;
-        // Exchange health states first, so that of two damaged nodes at least one knows of the other.
+        // Exchange health states first. If two nodes are damaged, at least one then knows of the other, so they do not both
+        // discard their stores at once.
         self.gossip.ping_all().await;
         let view = self.coordinator.view().load_full();
         let mut awaited = co_owners(&view);
@@ -71,7 +74,8 @@ impl Node {
         for region in self.replica().regions().collect::<Vec<_>>() {
             let mut sources = view.live_holders(region);
             sources.retain(|id| view.counts(*id));
-            // Two damaged owners suffice as sources, since they are unlikely to be damaged in the same rows.
+            // Rely only on intact owners to refill the store, unless this node is the next to be replaced and has at least two
+            // sources. Two owners are unlikely to be damaged in the same rows.
             if !is_turn || sources.len() < 2 {
                 sources.retain(|id| is_intact(&view, *id));
             }
@@ -82,7 +86,8 @@ impl Node {
                 return Err(StoreKept::OnlyCopy(region));
             }
         }
-        // Check again: another owner may have found damage meanwhile, and assumed that this node keeps its store.
+        // Check the other owners' health again: one may meanwhile have found its own store damaged, and be relying on this node's
+        // copy of the data.
         self.gossip.ping_all().await;
         let now = self.coordinator.view().load();
         let state = |view: &ClusterView, id| (view.counts(id), is_intact(view, id));

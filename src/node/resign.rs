@@ -15,7 +15,8 @@ use crate::peer::{PendingResponse, Response};
 /// After this long without a forwarded command, none is assumed to be in flight.
 const QUIET: Duration = Duration::from_millis(50);
 
-/// Whether a node has given up coordinating, and the commands that others have sent it since.
+/// Whether this node has given up coordinating in order to shut down. Also counts the forwarded commands begun and answered since
+/// then, so that shutdown can wait for them.
 #[derive(Default)]
 pub(super) struct Resignation {
     given: AtomicBool,

@@ -147,8 +147,7 @@ impl NodeCore {
 
     /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
-        // A node that is short of disk space still serves reads, and stores its peers' deltas while
-        // it can.
+        // Low disk space does not exclude a node from quorums: it still serves reads, and stores its peers' deltas while it can.
         let votes = self.replica().intake().check_sound().is_ok()
             && !self.replica().identity().is_amnesiac();
         let intake = self.replica().intake();

@@ -18,7 +18,7 @@ const STEPS: u32 = 8;
 /// The number of partitions compared per batch.
 const AT_ONCE: usize = 32;
 
-/// A partition and another of its owners.
+/// A partition, and a peer with which anti-entropy compares it.
 type Pair = (Partition, NodeId);
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ struct State {
     running: Option<(NodeId, usize)>,
 }
 
-/// A partition and another of its owners, with the time since their last comparison.
+/// The time since anti-entropy last compared a partition with one of its other owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unverified {
     pub partition: Partition,
@@ -182,7 +182,8 @@ impl SyncSchedule {
             oldest: oldest(&mut pairs.iter()),
             oldest_live: oldest(&mut pairs.iter().filter(|pair| view.is_live(pair.peer))),
             running: state.running,
-            // Count only the requested comparisons whose peer still shares the partition in the current layout.
+            // Count the pending `sync_now` requests, ignoring those for a partition that this node and the peer no longer both
+            // own.
             wanted: pairs
                 .iter()
                 .filter(|pair| state.wanted.contains(&(pair.partition, pair.peer)))

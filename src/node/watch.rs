@@ -18,7 +18,7 @@ use crate::peer::{ClusterRequest, Request, Response};
 /// The number of peers that are asked about a silent member.
 const WITNESSES: usize = 3;
 
-/// The failure detector and its clock.
+/// The failure detector, with the instant from which its times are measured.
 pub(super) struct Watch {
     detector: Mutex<Detector>,
     started: Instant,
@@ -73,7 +73,8 @@ impl Waiting {
     fn ended(mut self, answer: &Result<Response, CallError>) {
         self.answered = true;
         match answer {
-            // Pings may be queued behind bulk data, so a slow response also counts as evidence that the peer is live.
+            // Report a slow response to the failure detector as evidence that the peer is live, because pings may be stuck behind
+            // bulk data on the same link.
             Ok(_) if self.began.elapsed() >= timeouts::node::slow_response(self.timeout) => {
                 self.watch
                     .detector
@@ -162,7 +163,7 @@ impl Liveness {
             .await;
     }
 
-    /// Whether a member responds to a new call, with an incarnation no later than `incarnation`.
+    /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
     pub(super) async fn answers(&self, node: NodeId, incarnation: u64) -> bool {
         let answer = self.last_contact(node, node, incarnation).await;
         matches!(answer, Some(Response::LastContact(Some(_))))
@@ -174,7 +175,8 @@ impl Liveness {
         self.core.ask(at, Request::Cluster(probe)).await
     }
 
-    /// Whether any live peer reaches a member, or the member reaches this node, with an incarnation no later than `incarnation`.
+    /// Returns whether the member `about` still appears to be running: this node or a live peer reaches it, or it still pings
+    /// this node. Peers ignore runs of the member that are later than `incarnation`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
         if self.is_live(about)
@@ -184,7 +186,8 @@ impl Liveness {
         {
             return true;
         }
-        // The member may have died since its last ping. Wait until it pings again, or until that last ping is too old to count.
+        // No node reaches the member, but it may still be able to send. It is alive if it pings this node again before its last
+        // ping expires.
         loop {
             let pinged = self.watch.pinged.notified();
             let expiry = self.detector().ping_expiry(about);

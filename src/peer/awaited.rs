@@ -17,10 +17,10 @@ pub struct Awaited {
     pub keys: Vec<Bytes>,
     /// The type that a key must have to wake the client; `None` wakes it on any change.
     pub kind: Option<Kind>,
-    /// Whether the client is already queued, and waits again after being woken.
+    /// Whether the client is already in the keys' wait queues, and is blocking again after it was woken.
     pub(crate) again: bool,
-    /// A hash of the wait condition: clients with equal hashes either all find data or all find none. Version 0.2.0 cannot decode
-    /// it.
+    /// A hash of what the blocked command waits for. If one client finds no data, others with the same hash need not be woken.
+    /// Nodes of version 0.2.0 cannot decode this field.
     pub(crate) question: Option<u128>,
 }
 

@@ -42,7 +42,8 @@ messages! {
         3 => NonVoting,
         /// The change was not applied.
         4 => Refused,
-        /// The change is still waiting. [`DeltaRequest::Delayed`](super::DeltaRequest::Delayed) with this id returns its result.
+        /// The change did not complete with its batch. The sender asks for its result by sending
+        /// [`DeltaRequest::Delayed`](super::DeltaRequest::Delayed) with this id.
         5 => Delayed(number: u64),
     }
 }
@@ -117,7 +118,8 @@ impl Codec for Acknowledgement {
 }
 
 impl Exception {
-    /// Converts the response to a change into its entry in a batch acknowledgement; `None` if it was stored normally.
+    /// Converts a replica's response to one delta into an entry of the batch's acknowledgement. Returns `None` for plain success,
+    /// which the acknowledgement does not list.
     pub(crate) fn of(response: &Response) -> Option<Exception> {
         match response {
             Response::Done => None,

@@ -6,11 +6,11 @@ use crate::base::codec::DecodeError;
 use crate::base::wire::wire;
 use crate::commands::core::caching::WriterId;
 
-/// Keys that have changed together, in any database.
+/// The names of keys that changed together, for invalidating client-side caches. Their database is not recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedKeys {
     pub keys: Vec<Bytes>,
-    /// The client that changed the keys, if its writes carry an id.
+    /// The client that changed the keys, if it uses `CLIENT TRACKING`, so that `NOLOOP` can skip its own writes.
     pub writer: Option<WriterId>,
 }
 

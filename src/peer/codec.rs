@@ -112,7 +112,8 @@ pub(super) use codec;
 /// Declares a message enum and its encoding. Each variant is written as `tag => Variant`, with its fields in wire order.
 ///
 /// `enum Name: Wire` implements [`Wire`]. `enum Name: "label"` implements [`Codec`]; the label appears in the error for an
-/// unknown number. Variants that pack fields into their number or into flags are `irregular`: two functions encode them.
+/// unknown tag. Variants that pack fields into their tag or into flag bits are declared `irregular`, and have hand-written encode
+/// and decode functions.
 macro_rules! messages {
     ($(#[$meta:meta])* $vis:vis enum $name:ident: Wire {
         $($(#[$doc:meta])* $number:literal => $variant:ident

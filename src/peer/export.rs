@@ -28,7 +28,7 @@ messages! {
         0 => Open(plan: FeedPlan),
         /// Pauses new writes.
         1 => Hold,
-        /// Takes the snapshot.
+        /// Takes the snapshot of the exported regions, while writes are paused.
         2 => Cut,
         /// Resumes writes. Fails if the pause has already timed out.
         3 => Release,

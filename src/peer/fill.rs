@@ -13,7 +13,8 @@ pub struct FillReport {
     pub(crate) max_data: Option<u64>,
     /// How much data fits on the disk; `None` until the disk is nearly full.
     pub(crate) disk_bound: Option<u64>,
-    /// How much clients may write before the disk is too full for writes; `None` if waiting for eviction would not help.
+    /// The bytes that clients may still write before the node refuses writes for lack of disk space; `None` if delaying writes
+    /// until keys are evicted would not help.
     pub(crate) disk_space: Option<u64>,
     /// Whether the reporting node cannot evict: it has no eviction policy, or found no key to evict when one was needed.
     pub(crate) is_exhausted: bool,

@@ -50,7 +50,7 @@ pub enum HandshakeStep {
         /// A MAC over both nonces and the hello.
         proof: Proof,
     },
-    /// The dialler's proof.
+    /// The MAC with which the connecting node authenticates itself.
     Proof(Proof),
     /// An ACL user, sent to a joining node. All users precede `Welcome`.
     User(UserRecord),
@@ -71,7 +71,7 @@ pub enum HandshakeStep {
     Refused(Objection),
 }
 
-/// The first message of the handshake, sent by the dialler.
+/// The first message of the handshake, sent by the node that opened the connection (the dialler).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// The dialler's protocol version.
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn proof_is_rejected_if_side_nonce_hello_or_secret_differs() {
+    fn handshake_authentication_fails_with_the_wrong_role_nonce_hello_or_secret() {
         let ours = LinkSecret::derive(b"s");
         let theirs = LinkSecret::derive(b"t");
         let proof = ours.proof(Prover::Dialler, b"hello", &[1; 16]);
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn handshake_fails_as_too_old_only_if_every_possible_acceptor_is_too_old() {
+    fn handshake_rejects_an_unidentified_peer_as_outdated_only_if_all_other_members_are() {
         let [me, old, new] = [7, 8, 9].map(NodeId);
         let member = |id, features| Member {
             id,
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_with_foreign_cluster_id_targets_a_node_only_if_cluster_and_node_name_match() {
+    fn hello_reveals_membership_in_two_clusters_if_names_match_but_cluster_ids_differ() {
         assert!(hello().claims("c", ClusterId(8), "b"));
         assert!(
             !hello().claims("c", ClusterId(9), "b"),

@@ -14,7 +14,8 @@ const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 pub enum Objection {
     #[error("protocol version {0} is neither {VERSION} nor an adjacent version")]
     Version(u16),
-    /// A node's version is unsupported. Both ends log the text, so it names the node and the versions.
+    /// The named node runs version 0.1.0, which is too old. The message gives its name because both ends of the link log the same
+    /// text.
     #[error(
         "node {0} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
          and start them on the new version"
@@ -60,7 +61,7 @@ mod tests {
 
     /// Version 0.2.0 recognizes a cluster id mismatch by the suffix "another cluster", so that text must not change.
     #[test]
-    fn cluster_id_mismatch_keeps_its_released_wire_text() {
+    fn cluster_id_mismatch_error_keeps_the_text_that_version_0_2_0_recognizes() {
         let released = "cluster id 01 is not 02: another cluster";
         let objection = Objection::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);

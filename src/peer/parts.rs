@@ -100,8 +100,8 @@ fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES);
 }
 
-/// Marks that the writing client's id precedes the encoded quorum options, which never have this encoding. Sent only while all
-/// members support [`TRACKING`](crate::cluster::TRACKING).
+/// A marker which says that the writing client's id comes next, followed by the quorum options. No valid quorum options encode to
+/// these bytes. Sent only while all members support [`TRACKING`](crate::cluster::TRACKING).
 const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
 
 fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {

@@ -130,7 +130,7 @@ mod tests {
     use crate::peer::Response;
 
     #[test]
-    fn refusals_keep_their_released_wire_encoding() {
+    fn peer_refusals_are_encoded_as_in_earlier_releases() {
         let region = Region {
             db: Db(3),
             partition: Partition(17),

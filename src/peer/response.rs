@@ -1,4 +1,4 @@
-//! Responses. All services share them, since most can be the result of several requests.
+//! Responses to peer requests. All peer services share one response type, since most responses answer several kinds of request.
 
 use std::fmt::Display;
 
@@ -80,7 +80,8 @@ messages! {
             shape: ReplyShape,
             number: u64,
         },
-        /// Name-value pairs whose values are too long for one message. Each has its name, RESP type and an id for fetching it.
+        /// A reply of name-value pairs whose values are fetched separately. Each entry has the name, the value's RESP type, and
+        /// the id with which to fetch the value.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
         /// The regions are cleared. Holds the [dot](crate::model::Delta::dot_of_clear) of each deletion.
         32 => Cleared(dots: Vec<(Region, Dot)>),

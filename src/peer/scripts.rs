@@ -9,7 +9,7 @@ use crate::base::id::Db;
 use crate::commands::core::session::Quorum;
 use crate::commands::scripting::Notice;
 
-/// The record with which another node can finish a script of version 0.2.0 after a crash.
+/// The record that a 0.2.0 node sends to a peer, so that the peer can finish a running script if the sender crashes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FailoverLog {
     /// The id of the failover log. The idempotency ids of the script's writes count up from this number.
@@ -25,7 +25,8 @@ pub struct FailoverLog {
 }
 
 messages! {
-    /// A message about a script's failover log.
+    /// A message about a failover log: the record with which another node finishes a script if the 0.2.0 node that runs it
+    /// crashes.
     #[derive(Debug, Clone, PartialEq)]
     pub enum FailoverUpdate: "will" {
         /// Appends the replies of further commands to the log.

@@ -158,7 +158,8 @@ impl BloomHeader {
 
     /// Decodes and validates a Bloom filter header, the first chunk of `BF.SCANDUMP`.
     pub(crate) fn decode(chunk: &[u8]) -> Option<BloomHeader> {
-        // Re-encoding the header validates its redundant fields.
+        // `parse` skips derived fields such as the item and layer counts. Verify them by encoding the header again and comparing
+        // the bytes.
         Self::parse(chunk)
             .ok()
             .filter(|header| header.is_valid() && header.encode() == chunk)

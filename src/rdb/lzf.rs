@@ -9,7 +9,7 @@ const WINDOW: usize = 8192;
 
 const DAMAGED: RdbError = RdbError::Damaged("compressed string");
 
-/// A compressed string that is being read.
+/// An incremental decompressor for one LZF-compressed string.
 pub(super) struct Decoder {
     /// Compressed bytes that are still to be read.
     packed: u64,
@@ -25,7 +25,8 @@ impl Decoder {
         }
     }
 
-    /// Decompresses the next `wanted` bytes, plus up to 263 more. `left` is the remaining uncompressed length.
+    /// Decompresses at least `wanted` more bytes. The last back-reference is expanded in full, which can add up to 263 bytes.
+    /// `left` is the remaining uncompressed length.
     pub(super) fn part(
         &mut self,
         input: &mut impl Read,

@@ -182,9 +182,9 @@ pub enum Item {
         name: Bytes,
         id: StreamId,
     },
-    /// Totals for idempotent producers. Follows the `Message` items.
+    /// A stream's deduplication counters for `XADD IDMP`. Follows the `Message` items.
     MessageTotals {
-        /// The number of messages ever added.
+        /// The number of entries that idempotent producers have ever added to the stream.
         added: u64,
         /// The number of messages detected as duplicates.
         duplicates: u64,

@@ -18,7 +18,8 @@ pub(super) enum Shape {
     /// A member, and its score as a double.
     BinaryScore,
     Field,
-    /// A hash field: its expiry (`time - base + 1`, or 0 for none), then its name and value.
+    /// A hash field, encoded as its expiry, name and value. The expiry is 0 for none, and otherwise 1 plus the number of
+    /// milliseconds after the time `base`.
     ExpiryThenField {
         base: u64,
     },

@@ -40,15 +40,16 @@ pub enum RdbVersion {
     /// Redis 5 to 6.2.
     #[default]
     Redis5 = 9,
-    /// Adds functions and the counters of streams.
+    /// The format of Redis 7.0, which adds function libraries and stream counters such as `entries-added`.
     Redis7 = 10,
-    /// Adds the last active time of stream consumers. Also used by Valkey 7 and 8.
+    /// The format of Redis 7.2 and of Valkey 7 and 8, which adds the last active time of stream consumers.
     Redis72 = 11,
     /// Adds hash fields that expire.
     Redis74 = 12,
-    /// Changes the trailing length field of listpack items that are exactly 2^14 - 1, 2^21 - 1 or 2^28 - 1 bytes long.
+    /// The format of Redis 8.8. It encodes the trailing length field differently for listpack items of exactly 2^14 - 1, 2^21 - 1
+    /// or 2^28 - 1 bytes.
     Redis88 = 14,
-    /// Has its own encoding of hash fields that expire.
+    /// Valkey 9.0, which encodes expiring hash fields differently from Redis.
     Valkey9 = 80,
     /// Encodes listpacks like Redis 8.8, but has the same RDB version number as Valkey 9.0.
     Valkey91 = 81,
@@ -84,7 +85,7 @@ impl RdbVersion {
         }
     }
 
-    /// Returns the oldest servers that can load this version.
+    /// Returns the names of the oldest Redis and Valkey releases that can load this RDB version.
     pub fn servers(self) -> &'static str {
         match self {
             RdbVersion::Redis5 => "Redis 5 or Valkey 7",

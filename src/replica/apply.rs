@@ -81,7 +81,8 @@ struct ReadyRows {
 }
 
 impl ReadyRows {
-    /// Returns the storage changes and their count. Moves the row keys out of `heads`.
+    /// Returns the changes to write to the store, and their number. Call it only once: it takes the row keys from `self.heads`
+    /// instead of copying them.
     #[inline]
     fn changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
@@ -170,7 +171,7 @@ impl ApplyPath<'_> {
         counter: u64,
         fan_out: Option<bool>,
     ) -> Result<(Delta, SmallVec<[RowUpdate; 1]>, Gained), Fault> {
-        // See rule 6 (amnesia): no dot is issued twice.
+        // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
         let last = state.dot(state.counter);
         enforce!(
             counter >= last.counter,
@@ -195,7 +196,8 @@ impl ApplyPath<'_> {
             .any(|changed| changed.superseded.iter().any(passed))
             .then_some(first);
         for mut changed in changed {
-            // A client's causal context may contain dots that this replica has not received yet.
+            // Collect the superseded dots that the clock lacks, so that these versions are ignored if they arrive later. They
+            // come from a client's context, which may have been read on another replica.
             for dot in changed
                 .superseded
                 .iter()
@@ -250,8 +252,8 @@ impl ApplyPath<'_> {
         Ok(())
     }
 
-    /// Applies a peer's delta to a locked region, and stores `hint` in the same batch. If `conflicts_at` is set, also checks for
-    /// conflicts as of that time.
+    /// Applies a peer's delta to a locked region, and stores `hint` in the same batch. If `conflicts_at` is set, also reports
+    /// whether the delta conflicts with a concurrent version that is visible at that time.
     pub(super) fn apply_locked(
         &self,
         state: &mut RegionState,
@@ -369,7 +371,8 @@ impl ApplyPath<'_> {
         }
     }
 
-    /// Inserts versions into a row, even if the region's clock marks them as superseded.
+    /// Inserts versions that an anti-entropy pull found missing from a row. Unlike a normal merge, it does so even if the
+    /// region's clock already contains their dots.
     pub(super) fn put_back<'v>(
         &self,
         region: Region,
@@ -402,8 +405,8 @@ impl ApplyPath<'_> {
         .map(drop)
     }
 
-    /// Applies a peer's range tombstone. Counts and digest are reset if it covers the whole local clock; otherwise the rows are
-    /// scanned again. See rule 9 (digests).
+    /// Applies a peer's range tombstone to a region. If it deletes every local version, the region's key counts and digest are
+    /// reset to empty; otherwise they are recomputed from the remaining rows. See rule 9 (digests).
     pub(super) fn receive_clear(
         &self,
         state: &mut RegionState,
@@ -609,7 +612,7 @@ impl ApplyPath<'_> {
         })
     }
 
-    /// Updates the in-memory state for rows that were submitted to storage. This second phase cannot fail.
+    /// Updates the in-memory state after rows were submitted to storage. Unlike preparing and submitting them, this cannot fail.
     #[inline(always)]
     fn take_submitted(
         &self,

@@ -1,14 +1,16 @@
 //! Counts the collection elements received from other nodes. See rule 12 (late versions).
 //!
-//! A command that has queried peers about a collection uses these counts to detect an element that arrived afterwards, which
-//! those peers may have deleted. Keys share a count only within a hash slot, so other partitions never affect it.
+//! A command that queries peers about a collection compares the key's count before and after. A change means that an element may
+//! have arrived that the query did not cover, and that those peers may have deleted. Keys share a count only if they are in the
+//! same hash slot, so writes to other partitions never change it.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::model::RowKey;
 use crate::ring::Token;
 
-/// The number of high bits of a key's hash that select its arrival counter: the 14 bits of the hash slot, plus two.
+/// Collection elements received from peers are counted per group of keys. This many high bits of a key's token select its group:
+/// the 14 bits of the hash slot, plus two.
 const BITS: u32 = 16;
 
 pub(crate) struct Arrivals(Box<[AtomicU32]>);

@@ -43,7 +43,8 @@ struct Spilled {
     /// The Merkle leaf being scanned for expired keys, and the key hash at which to resume. Meanwhile the leaf's bound in
     /// `earliest` covers only the scanned keys.
     visit: Option<(usize, u64)>,
-    /// Whether these expiry bounds all came from a checkpoint, so that the cache warm-up can replace them with per-key entries.
+    /// Whether all bounds in `earliest` were loaded from a checkpoint. If so, the cache warm-up after startup can replace them
+    /// with exact per-key expiry times.
     is_restored: bool,
 }
 
@@ -63,7 +64,7 @@ impl Spilled {
     }
 }
 
-/// A key's token, and its old and new deadline.
+/// A change of a key's expiry time: (the key's token, old time, new time). `None` means no expiry.
 type MovedDeadline = (Token, Option<u64>, Option<u64>);
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
@@ -124,7 +125,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Applies the deadline changes that a reservation buffered in `part`.
+    /// Applies the expiry time changes that a long command buffered in `part` while it ran without the region's lock.
     pub(crate) fn rejoin(&mut self, part: &ExpiryIndex) {
         for &(token, before, after) in part.moves.iter().flatten() {
             self.moved(token, before, after);
@@ -156,8 +157,9 @@ impl ExpiryIndex {
         }
     }
 
-    /// Removes a key's index entry, and returns whether it existed. If that entry was evicted, this may remove another key's with
-    /// the same hash and deadline. That is harmless, because their Merkle leaf is scanned at that deadline.
+    /// Removes a key's expiry index entry, and returns whether one was found. Entries hold only a deadline and a token, so if
+    /// this key's entry was dropped to save memory, a colliding key's entry may be removed instead. That key still expires,
+    /// because the Merkle leaf of a dropped entry is scanned at its deadline.
     fn remove(&mut self, end: u64, token: Token) -> bool {
         let Some(keys) = self.keys.get_mut(&(end, token)) else {
             return false;
@@ -284,7 +286,7 @@ fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
 
 fn end_of_text(row: &Cell) -> Option<u64> {
     let end = of_key(row.versions()).ms()?;
-    // A version whose timestamp is after the deadline never expires.
+    // Report the deadline only if the value really disappears: a version stamped after the deadline never expires.
     let ends =
         Visible::of(row.versions(), 0).is_some() && Visible::of(row.versions(), u64::MAX).is_none();
     ends.then_some(end)

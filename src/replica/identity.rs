@@ -43,7 +43,7 @@ use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 /// The number of dots per region that one disk sync reserves in advance. A busy region uses a few hundred thousand per second.
 const LEASE: u64 = 1 << 22;
 
-/// After an unclean stop, dot counters skip a random 64-bit number shifted right by this many bits.
+/// After an unclean stop, dot counters resume above the old dot lease, leaving a random gap of less than 2^(64 − `NEARNESS`).
 const NEARNESS: u32 = 30;
 
 /// The format version, stored in the first byte of the identity file.
@@ -89,7 +89,7 @@ pub(crate) struct Circumstances {
 #[derive(Debug)]
 pub(crate) struct ActorIncarnation {
     pub(crate) actor: ActorId,
-    /// Every region's dot counter resumes above this value.
+    /// In every region, the dots issued after this startup have counters above this value, so that no dot is issued twice.
     pub(crate) floor: u64,
     /// The inclusive range of counters skipped at startup; empty if the last is below the first.
     /// They were never issued, unless this disk was rolled back.
@@ -144,8 +144,8 @@ impl Identity {
             Some(mark) => (mark.actor, mark.ceiling.saturating_add(nonce >> NEARNESS)),
             None => (given.fresh, 0),
         };
-        // Reserve dot counters above all earlier limits, even those of other actors. The shutdown record stores the limit, and
-        // must differ for each run.
+        // Start the dot lease above the previous run's, even if the actor has changed. The shutdown record identifies a run by
+        // the upper limit of its lease, so no two runs may have the same limit.
         let spent = mark.map_or(0, |mark| mark.ceiling).max(floor);
         let skipped = known
             .filter(|mark| !mark.clean)
@@ -223,8 +223,8 @@ impl Identity {
         }
     }
 
-    /// Stops `actor` from issuing dots, because a request contained a dot of it that it never issued. Returns true only the first
-    /// time, and only for the current actor.
+    /// Stops this node from writing under `actor`. Called when a request contains a dot of that actor that this node has no
+    /// record of issuing, and so might issue again. Returns false if `actor` is already stopped or is not the current actor.
     pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let incarnation = self.incarnation();
         incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
@@ -286,7 +286,7 @@ impl Identity {
             proven: AtomicBool::new(true),
             doubted: AtomicBool::new(false),
         };
-        // A new actor id does not restore lost data, so a node that may have lost some must still recover.
+        // An amnesiac node stays amnesiac, because taking a new actor id does not restore lost writes.
         let amnesiac = amnesiac || self.is_amnesiac();
         let mark = Mark {
             amnesiac,
@@ -346,8 +346,9 @@ impl Identity {
         self.store.set_mark(&Mark { clean: true, ..now }.write())
     }
 
-    /// Fails, and stops the actor from issuing dots, if `names` reports that a request contains a dot of this node that was never
-    /// issued. `names` runs under the region's lock.
+    /// Fails if a request contains a dot under this node's actor id that the node has no record of issuing. This reveals data
+    /// loss, so the node also stops issuing dots until it has a new actor id. The callback `names` tests for such a dot, under
+    /// the region's lock.
     pub(super) fn refuse_unissued(
         &self,
         state: &RegionState,
@@ -366,7 +367,7 @@ impl Identity {
 
     fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        // A concurrent switch to a new actor may already have reserved higher dot counters.
+        // Never lower the stored limit of the dot lease: a concurrent switch to a new actor may already have raised it further.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
         self.store.set_mark(&Mark { ceiling, ..now }.write())?;
@@ -380,7 +381,8 @@ impl Identity {
     }
 
     fn mark(&self, incarnation: &ActorIncarnation, ceiling: u64) -> Mark {
-        // After a crash, dot counters resume above this limit, so lowering it would reuse dots.
+        // The stored limit of the dot lease must never decrease. After a crash, dots resume above it, so a lower limit would
+        // issue dots twice.
         enforce!(
             ceiling >= self.ceiling().max(incarnation.floor),
             "the limit of reserved version numbers decreased to {ceiling}"
@@ -466,7 +468,8 @@ fn why_amnesiac(
     }
 }
 
-/// Fails if the final row of the last clean shutdown is missing or outdated.
+/// Checks the marker row that a clean shutdown writes last. If it is missing or does not match `mark`, the end of the WAL was
+/// lost, and the store is reported as damaged.
 fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     match store.get(Space::Node, LAST_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
@@ -547,8 +550,8 @@ mod tests {
         assert!(next.incarnation().floor >= LEASE);
     }
 
-    /// After a disk rollback, a dot of the lost incarnation may still be in flight, unknown to all peers. Counters therefore skip
-    /// a random distance.
+    /// After a disk rollback, a dot issued before the rollback may still be in flight, unknown to all peers. To avoid issuing
+    /// that dot again, a restarted node advances its dot counters by a random amount.
     #[test]
     fn restarts_from_the_same_disk_snapshot_use_disjoint_dot_ranges() {
         let store = Arc::new(MemoryStore::default());

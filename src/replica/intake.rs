@@ -84,7 +84,7 @@ impl IntakeGate {
         self.check_takes(least).is_ok()
     }
 
-    /// Fails if the replica refuses any changes, or is about to.
+    /// Fails unless the replica accepts all kinds of writes and is not about to restrict them.
     pub(crate) fn check_healthy(&self) -> Result<(), Fault> {
         self.check_takes(Intake::All)
     }
@@ -133,7 +133,8 @@ impl IntakeGate {
         }
     }
 
-    /// Fails if the region's range tombstone is only in memory and cannot be committed any more.
+    /// Fails if the store failed before committing the region's range tombstone. A read would otherwise show the effect of a
+    /// flush that was never stored.
     #[inline]
     pub(super) fn check_stored(&self, state: &RegionState) -> Result<(), Fault> {
         let unsaved = state

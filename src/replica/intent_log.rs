@@ -86,8 +86,8 @@ impl IntentLog {
 
     /// Stores a coordinator's intent, unless a later term is known for one of its parts.
     pub fn accept(&self, intent: Arc<Intent>) -> Result<Ticket, Rejection> {
-        // A new coordinator reads the intents under this lock after its term is granted. So either it sees this intent, or the
-        // check below sees its term.
+        // A new coordinator is granted its term first, and then reads the intents under this lock. So either that coordinator
+        // sees this intent, or the check below sees the new term and rejects the intent.
         let mut state = self.state.lock();
         self.check_terms(intent.terms())?;
         self.store(&mut state, [intent], Vec::new())
@@ -156,8 +156,8 @@ impl IntentLog {
             .collect()
     }
 
-    /// Returns a consistent snapshot of the selected regions' fences, and of the intents proposed in those regions under a
-    /// coordinator's term.
+    /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if
+    /// all its parts in those regions are unfenced.
     pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state

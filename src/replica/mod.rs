@@ -144,7 +144,8 @@ pub struct Commit<S> {
     pub replicated: Option<S>,
     /// Whether the command depended on data that it read, so that unseen versions are conflicts.
     pub conditional: bool,
-    /// Whether the command overwrote or deleted counter increments, whose totals only this command has seen.
+    /// Whether the command overwrote or deleted a counter. If so, evaluating the command a second time could not read the
+    /// counter's old total.
     pub took_sums: bool,
 }
 
@@ -156,7 +157,8 @@ pub struct Applied {
     /// Rows that missed an earlier update and may still hold a version that it replaced. They must be fetched from the sender
     /// immediately. See rule 11 (missed updates).
     pub(crate) missed_updates: Vec<bytes::Bytes>,
-    /// Whether a row of a conditional delta has a version that its command had not seen. See rule 7 (terms).
+    /// Whether the delta's command depended on the rows that it read, and this replica has a version of such a row that the
+    /// command did not see. See rule 7 (terms).
     pub conflict: bool,
 }
 
@@ -278,8 +280,8 @@ impl Replica {
         }
     }
 
-    /// Runs `read` on a read-only view of the declared keys. `read` is restarted if it runs long, or if a rank query pauses while
-    /// counting a large collection.
+    /// Runs `read` on a read-only view of the keys in `demand`. `read` may be called again from the start: if it runs long and
+    /// must reserve its keys, or if a rank query releases the region's lock while counting a large collection.
     pub(crate) fn view_keys<T>(
         &self,
         (region, demand): (Region, Demand),
@@ -319,9 +321,9 @@ impl Replica {
         }
     }
 
-    /// Runs `change` over a draft of a region and commits the result, unless `change` fails. `replicate` receives the delta and
-    /// whether it is conditional. It runs before the region's lock is released, so peers receive changes in order, and it may
-    /// return the delta for conflict resolution.
+    /// Runs `change` over a draft of a region and commits the result, unless `change` fails. `replicate` is called with the delta
+    /// and whether the write is conditional, and its result is returned in the [`Commit`]. It runs under the region's lock, so
+    /// that peers receive changes in order.
     pub fn update<T, S, E: From<Fault>>(
         &self,
         region: Region,
@@ -443,8 +445,8 @@ impl Replica {
         )))
     }
 
-    /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. If the command was `conditional`, also checks
-    /// for versions that it had not seen.
+    /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `conditional` means that the write depended on
+    /// data that it read; this replica then also reports conflicting versions that the write had not seen.
     pub fn apply(&self, delta: &Delta, now: u64, conditional: bool) -> Result<Applied, Fault> {
         self.apply_and(delta, now, conditional, None)
     }
@@ -460,7 +462,8 @@ impl Replica {
         self.apply_and(delta, now, conditional, NewHint::new(owner, delta, now))
     }
 
-    /// Applies deltas of one region in order, under one lock. Each delta is paired with whether it is conditional.
+    /// Applies deltas of one region in order, under one lock. A delta's flag is true if its command depended on data that it
+    /// read, so that concurrent versions must be reported as a conflict.
     pub(crate) fn apply_all<'d>(
         &self,
         region: Region,
@@ -486,7 +489,8 @@ impl Replica {
         self.receive(&mut state, delta, now, conditional, hint)
     }
 
-    /// Locks the region, or reserves the deltas' keys if one delta has many rows.
+    /// Obtains exclusive access for applying `deltas`. Normally this locks the region. If a delta has many rows, only the deltas'
+    /// keys are reserved, so that other keys stay available.
     fn access_for<'d>(
         &self,
         region: Region,
@@ -541,8 +545,8 @@ impl Replica {
     /// Returns whether the region's clock contains `dot`.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.regions.existing_beside(region).is_some_and(|state| {
-            // A query for a dot that this node never issued under its own actor id reveals data loss. The result is false either
-            // way.
+            // If `dot` bears this node's actor id but the node has no record of issuing it, the node has lost data and must stop
+            // issuing dots under that id. Ignore the error: the clock lacks such a dot, so this function returns false.
             let _ = self
                 .identity
                 .refuse_unissued(&state, || state.is_unissued(dot));
@@ -598,7 +602,8 @@ impl Replica {
         self.committer.over_limit() && !self.committer.has_failed()
     }
 
-    /// Installs the check for regions that a script has held for too long. Call it once.
+    /// Sets the callback that supplies the error for requests waiting on a region that a script has held for too long. Call it
+    /// once.
     pub(crate) fn set_busy(&self, busy: Busy) {
         self.regions.set_busy(busy);
     }

@@ -18,7 +18,8 @@ impl NewSiblings {
         std::mem::take(&mut *self.0.lock())
     }
 
-    /// Records a head row, unless the list is full.
+    /// Queues the head row of a key that has gained siblings, to be checked for values of deposed coordinators. Does nothing if
+    /// the list is full.
     pub(crate) fn note(&self, region: Region, row: &Bytes) {
         let mut rows = self.0.lock();
         if rows.len() < MOST_NEW_SIBLINGS {

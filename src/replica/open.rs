@@ -89,7 +89,8 @@ impl Replica {
             );
             identity.take_actor(options.fresh_actor, true)?;
         }
-        // A killed process may have left unsynced commits, and nothing later would sync them.
+        // If the previous process was killed, its last commits may be readable but not yet on disk. Sync them now, since nothing
+        // later would.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));

@@ -8,11 +8,13 @@ use parking_lot::Mutex;
 use super::identity::Identity;
 use crate::storage::{Committer, StoreError, SyncPolicy};
 
-/// Keeps the committer's fsync policy consistent with the durability recorded on disk.
+/// Changes the fsync policy at run time. A weaker policy is delayed until the identity file no longer states that all
+/// acknowledged writes are synced.
 pub(super) struct PolicySwitch {
     identity: Arc<Identity>,
     committer: Committer,
-    /// A weaker policy that takes effect once it is recorded on disk.
+    /// A requested fsync policy weaker than `Always`. It takes effect once the identity file records that acknowledged writes may
+    /// be unsynced.
     wanted: Mutex<Option<SyncPolicy>>,
 }
 
@@ -25,7 +27,8 @@ impl PolicySwitch {
         }
     }
 
-    /// Applies `policy` immediately or, if it weakens the durability recorded on disk, at the next [`PolicySwitch::tend`].
+    /// Sets the fsync policy. If the identity file says that every write is synced, a weaker policy takes effect only after
+    /// [`PolicySwitch::tend`] has updated that file.
     pub(crate) fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
         *wanted =
@@ -35,7 +38,8 @@ impl PolicySwitch {
         }
     }
 
-    /// Records a pending weaker policy on disk, then applies it. Blocks on the disk.
+    /// Applies a requested switch to a less durable fsync policy, if there is one. First records on disk that acknowledged writes
+    /// may be unsynced. Blocks on the disk.
     pub(crate) fn tend(&self) -> Result<(), StoreError> {
         if self.wanted.lock().is_none() {
             return Ok(());

@@ -39,16 +39,18 @@ pub(crate) struct RegionState {
     /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
     /// are purged. See rule 2 (range tombstones).
     pub(crate) clear: Option<Clock>,
-    /// Set while rows hidden by the range tombstone need purging: the commit ticket after which they are all in the store.
+    /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
+    /// reached the store, where the purge can find them.
     pub(crate) hidden_until: Option<Ticket>,
     /// The actor that issues dots here; `None` in a record of the old format.
     pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
     pub(crate) counter: u64,
-    /// This node's dot counter at the time when another actor's change last arrived.
+    /// The value of `counter` when another actor's change last arrived. It shows whether such a change may have arrived since a
+    /// given local write.
     pub(crate) learned: u64,
-    /// This node does not add to the running sums of counters that it started up to this dot counter, because peers may hold
-    /// later totals that it lost in a crash or dropped. See rule 3 (counters).
+    /// This node must not add to its counter shares whose first dot is at or below this dot counter: peers may hold later sums of
+    /// them, which this node lost in a crash or dropped. See rule 3 (counters).
     pub(crate) forgot: u64,
     /// The inclusive range of dot counters that the node skipped at startup after a crash.
     skipped: (u64, u64),
@@ -68,7 +70,8 @@ pub(crate) struct RegionState {
     /// Rows of collections that the store may not have yet.
     pub(crate) pending: RefCell<PendingRows>,
     pub(super) audited: Audited,
-    /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
+    /// Cached row counts for finding an element by rank in a large collection. They are built by the first such read, hence the
+    /// `RefCell`.
     pub(crate) ranks: RefCell<Ranks>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
@@ -88,7 +91,8 @@ pub(crate) struct RegionState {
     pub(crate) is_miscounted: bool,
     /// The rows and memory that the current lock holder has used.
     pub(super) effort: Effort,
-    /// During a [reservation](crate::replica::long_work), whether this state covers the reserved keys or all others.
+    /// A [reservation](crate::replica::long_work) splits the region's state in two: one for the reserved keys, and one for all
+    /// others. This field says which of the two this is; `None` if no keys are reserved.
     pub(super) fence: Option<ReservedKeys>,
 }
 
@@ -103,10 +107,11 @@ pub(super) enum Audited {
     TooLarge,
 }
 
-/// The keys that a [`RegionState`] covers during a reservation.
+/// A reservation splits a [`RegionState`] in two: one for the long command, and one for all others. This says which keys one of
+/// them covers.
 #[derive(Debug)]
 pub(super) enum ReservedKeys {
-    /// Only the reserved keys.
+    /// The state covers only the keys that the long command has reserved.
     Within(Arc<KeySet>),
     /// All keys except the reserved ones.
     Around(Arc<KeySet>),
@@ -168,7 +173,8 @@ impl RegionState {
         }
     }
 
-    /// Prepares a stored state for use after a restart. `same` is true if the node kept its actor id.
+    /// Adapts a region's state, as loaded from disk, to the new process. Resets the dot counter if the actor id has changed.
+    /// `same` is whether the node kept its actor id, and is used only if the state records no actor.
     pub(crate) fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
         self.incarnation = incarnation.nonce;
         if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
@@ -195,7 +201,8 @@ impl RegionState {
         self.learned = self.counter;
     }
 
-    /// Records that a change by another actor has arrived.
+    /// Saves this node's current dot counter when another actor's change arrives, so that `has_learned_since` can tell which
+    /// local writes preceded that change.
     pub(crate) fn learn(&mut self) {
         self.learned = self.counter;
     }
@@ -247,7 +254,8 @@ impl RegionState {
 
     /// Replaces or removes the region's range tombstone.
     pub(crate) fn set_clear(&mut self, clear: Option<Clock>) {
-        // The tombstone may only grow until its rows are purged and the clock covers it. See rule 2 (range tombstones).
+        // A range tombstone must never shrink, and may be removed only once its rows are purged and the clock covers it.
+        // Otherwise deleted rows could reappear. See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
             match &clear {
                 Some(clear) => check!(
@@ -268,7 +276,8 @@ impl RegionState {
         self.clear = clear;
     }
 
-    /// Tracks a head row for as long as its range tombstones need cleanup.
+    /// Adds a key to the list of keys that await range tombstone cleanup, or removes it if its head row shows that none is
+    /// needed.
     pub(crate) fn note_ended(&mut self, row: &Bytes, head: &Cell) {
         if head.is_ended() {
             self.ended.insert(row.clone());
@@ -277,7 +286,8 @@ impl RegionState {
         }
     }
 
-    /// Returns the state after the region is dropped, which keeps only its actor and counter. See rule 4 (handoff).
+    /// Returns the empty state that replaces this one when the region is dropped. It keeps the actor and the dot counter, so that
+    /// no dot is issued twice. See rule 4 (handoff).
     pub(crate) fn forgotten(&self) -> RegionState {
         RegionState {
             actor: self.actor,
@@ -290,7 +300,7 @@ impl RegionState {
         }
     }
 
-    /// Returns the keys that a long-running operation has reserved, which this state does not currently cover.
+    /// Returns the keys that a long-running operation has reserved. The holder of the region's lock may not access them.
     #[inline]
     pub(crate) fn reserved(&self) -> Option<&Arc<KeySet>> {
         match &self.fence {
@@ -348,13 +358,15 @@ impl RegionState {
         }
     }
 
-    /// Makes a reservation issue its next dots from the current actor and counter of the region's state, `whole`.
+    /// Copies the actor and dot counter from the region's shared state `whole` into this reservation's private state, so that the
+    /// reservation's next dots follow those already issued.
     pub(crate) fn count_on_from(&mut self, whole: &RegionState) {
         (self.actor, self.counter) = (whole.actor, whole.counter);
         (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
     }
 
-    /// Merges a reservation's state back in. `before` holds the key counts at the time of the split.
+    /// Merges `part`, the private region state that a long command used for its reserved keys, back into this state. `before`
+    /// holds the key counts from when `part` was created, so that only the difference is added.
     pub(crate) fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
         // Operations on the whole region must wait until a reservation ends.
         check!(
@@ -524,7 +536,7 @@ impl RegionState {
     }
 }
 
-/// A sentinel which means that no other actor's change has arrived during a reservation.
+/// The value of `learned` while no other actor's change has arrived since a long command reserved its keys.
 const NOTHING_LEARNED: u64 = u64::MAX;
 
 /// The record format without actor and counter, in which the counter is derived from the clock.

@@ -125,8 +125,8 @@ impl RegionTable {
         self.exists(region).then(|| self.lock(region))
     }
 
-    /// Like [`RegionTable::lock`], but does not wait for reserved keys, so the caller must read no rows. The state excludes the
-    /// changes of an unfinished reservation.
+    /// Like [`RegionTable::lock`], but does not wait for a long command that has reserved keys in the region. The returned state
+    /// lacks that command's changes, and the caller must not read rows.
     pub(crate) fn lock_beside(&self, region: Region) -> Locked<'_> {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_briefly(region));
@@ -293,7 +293,8 @@ impl RegionTable {
             .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))
     }
 
-    /// Wraps a newly acquired lock: switches the region to the node's current actor, and starts counting the holder's rows.
+    /// Prepares a region that was just locked: switches it to the node's current actor, and starts counting the rows that the
+    /// lock holder processes, to detect a long-running operation.
     fn following<'a>(&self, region: Region, mut state: MutexGuard<'a, RegionState>) -> Locked<'a> {
         state.follow(&self.identity.incarnation());
         state.effort.begin(region);

@@ -35,8 +35,8 @@ use crate::replica::{Identity, IntakeGate, LongWork, Pages, RowReader, view_of};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, Ticket};
 
-/// A step over more regions than this keeps their locks however long it runs, because reserving keys in all of them would take
-/// longer.
+/// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
+/// it keeps the locks, because making the reservations would take too long.
 const MOST_RESERVED: usize = 8;
 /// After restarting for this many undeclared regions, a step locks the whole database.
 const MAX_UNDECLARED_REGIONS: u32 = 4;
@@ -49,7 +49,7 @@ pub(crate) struct StepScope<'a> {
     pub(crate) databases: u16,
     /// The regions of the declared keys.
     pub(crate) regions: BTreeSet<Region>,
-    /// The declared keys and the expected duration.
+    /// The keys that the step declares, and how long it is expected to run.
     pub(crate) demand: Demand<'a>,
     /// Returns the wall time. Called after the declared regions are locked.
     pub(crate) now: &'a dyn Fn() -> u64,
@@ -102,7 +102,7 @@ impl Replica {
 }
 
 impl StepEvaluator<'_> {
-    /// Reads any keys of a database atomically. `read` may be restarted.
+    /// Runs `read` on an atomic view of a database, in which it may read keys of any region. `read` may be called more than once.
     pub(crate) fn view_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -143,7 +143,7 @@ impl StepEvaluator<'_> {
         (db, databases, now): (Db, u16, u64),
         change: &mut impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, BTreeMap<Region, RegionChanges>), E> {
-        // The counters are placeholders: each region that the draft accesses supplies its own.
+        // The dot counters `counter` and `forgot` are placeholders: each region that the draft accesses supplies its own.
         let context = DraftContext {
             region: first_region(db),
             partitions: self.partitions,
@@ -162,7 +162,8 @@ impl StepEvaluator<'_> {
         Ok((answer?, changes))
     }
 
-    /// Runs `work` with all regions that it uses locked, restarting it as necessary. A stopped run must change nothing.
+    /// Runs `work` with all regions that it uses locked. `work` is interrupted and restarted if it meets a locked region, runs
+    /// long, or uses a key outside its reservation, so an interrupted run must have no side effects.
     fn holding<T, E: From<Fault>>(
         &self,
         scope: StepScope,
@@ -212,7 +213,8 @@ impl StepEvaluator<'_> {
         let (count, bytes) = (rows().count(), rows().map(bytes_of).sum::<usize>());
         held.spend(count + bytes / ROW_BYTES)?;
         held.effort.prepare_commit(count)?;
-        // A command may have ignored the error that stopped it.
+        // Refuse to commit a step that was interrupted. This is checked here because a command may have ignored the error that
+        // signalled the interruption.
         if held.stopped().is_some() || held.contended.is_some() {
             return Err(Fault::Stopped);
         }

@@ -76,7 +76,7 @@ impl Taps {
         tap
     }
 
-    /// Records rows that are about to change.
+    /// Records the rows that are about to change, so that they are later sent to the Redis replicas that follow this region.
     #[cold]
     pub(super) fn note_rows(
         &self,
@@ -90,7 +90,8 @@ impl Taps {
         });
     }
 
-    /// Records every key of a region that is about to be flushed, because Redis has no command that empties part of a database.
+    /// Marks every key of a region as changed before the region is emptied. A Redis follower must delete them one by one, because
+    /// Redis has no command that empties part of a database.
     pub(super) fn note_clear(
         &self,
         region: Region,
@@ -108,7 +109,8 @@ impl Taps {
         });
     }
 
-    /// Records a change in every recorder that covers `region`. An error invalidates the recorder, but never fails the write.
+    /// Calls `note` to record a change in each [`Tap`] (a Redis replica's set of unsent changes) that covers `region`. An error
+    /// invalidates that tap, but never fails the write.
     fn note(&self, region: Region, mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>) {
         let mut all = self.all.lock();
         all.retain(|tap| tap.strong_count() > 0);
@@ -207,7 +209,8 @@ impl DirtyRegion {
         let Dirty::Rows { kind, former, .. } = dirty else {
             return Ok(());
         };
-        // A large element's old pages are freed before they could be compared, so mark the whole key as changed.
+        // Updates for a follower are normally derived by comparing an element's old and new value. The pages of a large old value
+        // are freed before then, so resend the whole key instead.
         let was_large = *tag != Tag::HEAD && before.has_large();
         if was_large || *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
             *dirty = Dirty::Whole;

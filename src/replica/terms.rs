@@ -23,7 +23,7 @@ pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
 /// The latest term of every partition.
 pub struct TermTable {
     latest: RwLock<Vec<Term>>,
-    /// The commit ticket of the latest term change that is not audited yet.
+    /// The commit ticket of the latest term change, until [`TermTable::audit`] checks that the change is in the store.
     unaudited: Mutex<Option<Ticket>>,
     intake: Arc<IntakeGate>,
 }
@@ -42,8 +42,8 @@ impl TermTable {
         })
     }
 
-    /// Checks that the store has all granted terms, once their latest change is `committed`. Otherwise a restart would revoke a
-    /// grant.
+    /// Asserts that every term that this node has granted is in the store, since a restart would otherwise forget the grant. Does
+    /// nothing until the commit position `committed` has reached the latest grant.
     pub(super) fn audit(&self, store: &dyn Store, partitions: Partitions, committed: Ticket) {
         let granted = {
             let terms = self.latest.read();
@@ -85,7 +85,7 @@ impl TermTable {
                 .get(usize::from(partition.0))
                 .map(|term| (*partition, *term))
         };
-        // Even if nothing changed, an earlier grant may not be committed yet.
+        // Return a ticket to wait for even if no term changed: an earlier grant of the same term may not be committed yet.
         Ok((
             claims.iter().filter_map(known).collect(),
             submitted.unwrap_or_else(|| self.intake.last_submitted()),

@@ -152,7 +152,8 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     replica.clear(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
     let found = replica.reclaimer().hidden_until(REGION).unwrap();
-    // This row is still uncommitted when the purge scans the store, and the second flush hides it.
+    // Write a row and flush the region again. The purge's scan misses this row, which is still uncommitted, so the second flush's
+    // range tombstone must remain to hide it.
     let later = |draft: &mut Draft| write(draft, "l", "2");
     replica
         .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
@@ -361,7 +362,7 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
 /// The hash is large enough to be deleted by a range tombstone. An increment that was replicated, but lost locally in a crash,
 /// arrives after the deletion.
 #[test]
-fn increment_recovered_after_a_crash_does_not_restore_a_deleted_hash_total() {
+fn hincrby_recovered_after_its_hash_was_deleted_does_not_resurrect_earlier_increments() {
     let count = |draft: &mut Draft, field: u8, by: i64| {
         draft.begin(b"h", Kind::Hash)?;
         draft
@@ -395,7 +396,8 @@ fn increment_recovered_after_a_crash_does_not_restore_a_deleted_hash_total() {
     assert_eq!(run(&mine, |draft| count(draft, 3, 0)).unwrap().0, 1);
 }
 
-/// A stand-in that dropped the pulled rows before it evaluated FLUSHDB would answer OK and leave the keys.
+/// A stand-in that coordinates `FLUSHDB` pins the region and pulls its rows, because it can delete only versions that it knows.
+/// If the region were dropped in between, `FLUSHDB` would reply OK without deleting the keys.
 #[test]
 fn region_is_not_dropped_until_its_last_pin_is_released() {
     let replica = Arc::new(new(1).1);
@@ -419,9 +421,9 @@ fn region_is_not_dropped_until_its_last_pin_is_released() {
     );
 }
 
-/// The next layout may assign the region to this node, so the decision to drop it is checked under the region's lock.
+/// A stand-in may become the region's owner just before it drops the region, so it must check again under the region's lock.
 #[test]
-fn region_is_not_dropped_if_it_changed_or_is_needed_again() {
+fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node() {
     let (_, replica) = new(1);
     let (_, other) = new(2);
     assert_eq!(
@@ -448,7 +450,8 @@ fn region_is_not_dropped_if_it_changed_or_is_needed_again() {
         match change {
             0 => drop(set(&replica, "k", "w")),
             1 => apply(&replica, &set(&other, "l", "v")),
-            // This range tombstone covers only an unseen dot, so it changes neither rows nor clock.
+            // Change only the region's range tombstone: it covers a dot that the replica has not seen, so the rows and the clock
+            // stay the same.
             _ => {
                 let clear = [Dot::new(ActorId(9), 1)].into_iter().collect();
                 apply(
@@ -473,7 +476,7 @@ fn region_is_not_dropped_if_it_changed_or_is_needed_again() {
 }
 
 #[test]
-fn unowned_region_with_data_is_listed_until_dropped_and_its_hints_remain() {
+fn unowned_region_is_listed_for_cleanup_and_dropping_it_keeps_its_hints() {
     let (_, replica) = new(1);
     assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
     set(&replica, "k", "v");
@@ -519,7 +522,7 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
         None,
         "opened again"
     );
-    // Creating a region during the sync does not change its incarnation.
+    // A sync into a region that does not exist yet must succeed: creating the region does not change its incarnation.
     let (_, mine) = new(4);
     let began = mine.anti_entropy().incarnation(REGION);
     mine.anti_entropy()
@@ -615,10 +618,10 @@ fn region_record_in_the_old_format_is_readable() {
     assert_eq!(dot, Dot::new(ActorId(1), 2));
 }
 
-/// A delta identifies the dots that it both created and superseded. Otherwise `SET` and `EXPIRE` in one transaction would look
-/// like a missed update, and every replica would fetch the row.
+/// If a command overwrites its own version, as `SET` and `EXPIRE` in one transaction do, replicas never receive that version. The
+/// delta identifies its dot; otherwise every replica would assume a missed update and fetch the row.
 #[test]
-fn missed_update_is_reported_only_if_a_stale_version_remains() {
+fn applying_a_delta_reports_a_missed_earlier_delta_only_if_the_row_keeps_a_stale_version() {
     let (_, here) = new(1);
     let [there, late, empty] = [new(3).1, new(4).1, new(5).1];
     let first = set(&here, "k", "first");
@@ -648,7 +651,8 @@ fn missed_update_is_reported_only_if_a_stale_version_remains() {
     );
 }
 
-/// The lock itself must report `BUSY`, because a request may start waiting before the script counts as slow.
+/// A request that waits for a region's lock must fail with `BUSY`. Checking before the wait is not enough, because the script may
+/// become slow only after the wait has begun.
 #[test]
 fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
     let (_, replica) = new(1);

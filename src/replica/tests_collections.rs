@@ -230,7 +230,7 @@ fn collection_iterator_is_unaffected_by_later_writes() {
 }
 
 #[test]
-fn deleting_a_large_set_sends_one_row_and_purges_its_members_later() {
+fn deleting_a_large_set_replicates_a_single_row_and_purges_the_members_later() {
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     (0..100).for_each(|n| {
         apply(
@@ -292,7 +292,7 @@ fn range_read_omits_an_element_whose_write_was_just_rolled_back() {
 /// The delta must record each counter that another replica has incremented, so that only concurrent increments survive the
 /// deletion.
 #[test]
-fn deleting_a_small_hash_replicates_only_fields_that_other_nodes_incremented() {
+fn the_delta_that_deletes_a_small_hash_lists_only_fields_incremented_by_other_nodes() {
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     let write = |replica: &Replica, field: u64| {
         let write = |draft: &mut Draft| {
@@ -786,7 +786,7 @@ mod ranks;
 mod long {
     #[test]
     #[ignore = "long: half a minute of CPU"]
-    fn more_seeds_keep_replicas_consistent_with_the_model() {
+    fn replicas_match_the_reference_model_over_a_long_run_of_random_seeds() {
         super::check_losses(20..150);
     }
 }

@@ -7,7 +7,7 @@ use crate::causality::counter::share_of;
 use crate::model::KeyReader;
 
 const KEY: &[u8] = b"a";
-/// Enough fields that the hash counts as large, so that deleting it defers the counter tombstones.
+/// The number of hash fields. It exceeds `WALKED`, so deleting the hash writes its counter tombstones later instead of at once.
 const FIELDS: u64 = 90;
 
 struct Increment {
@@ -139,7 +139,7 @@ impl Counters {
 }
 
 #[test]
-fn increment_counts_unless_a_replica_that_saw_it_deleted_the_field() {
+fn deleting_a_hash_field_discards_only_the_increments_that_the_deleting_replica_saw() {
     check_increments(0..6);
 }
 
@@ -168,7 +168,7 @@ fn check_increments(seeds: std::ops::Range<u64>) {
 mod long {
     #[test]
     #[ignore = "long: a minute of CPU"]
-    fn more_seeds_keep_replicas_consistent_with_the_model() {
+    fn replicas_match_the_reference_model_over_a_long_run_of_random_seeds() {
         super::check_increments(6..60);
     }
 }

@@ -34,7 +34,7 @@ fn change(new: impl IntoIterator<Item = Version>, superseded: &[Dot]) -> Delta {
     Delta::of_row(REGION, row("k"), change)
 }
 
-/// The number of ways in which a peer's or client's request can contain a dot.
+/// The number of cases in `say`. Each passes a dot to the replica in a different kind of request or field.
 const SAYINGS: usize = 17;
 
 fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
@@ -182,7 +182,7 @@ fn disk_rollback_is_detected_when_a_peer_sends_a_lost_write() {
 }
 
 #[test]
-fn query_for_an_unissued_dot_signals_data_loss_but_an_empty_response_does_not() {
+fn node_suspects_data_loss_when_asked_about_an_own_dot_that_it_has_no_record_of() {
     let (_, replica) = new(1);
     set(&replica, "k", "v");
     assert!(!replica.has(REGION, unissued(&replica)));
@@ -226,7 +226,7 @@ fn issued_dots_and_dots_of_other_actors_do_not_signal_data_loss() {
 }
 
 #[test]
-fn dot_issued_only_in_another_region_is_refused() {
+fn delta_is_refused_if_it_has_a_dot_that_this_node_issued_only_in_another_region() {
     let store = Arc::new(MemoryStore::new());
     let replica = Replica::open(
         store,
@@ -356,7 +356,7 @@ fn after(befall: impl FnOnce(&MemoryStore), first: SyncPolicy, returning: bool) 
 }
 
 #[test]
-fn startup_flags_possible_data_loss_after_an_unsynced_crash_copy_or_wipe() {
+fn startup_suspects_data_loss_after_a_power_cut_or_on_a_copied_or_wiped_directory() {
     let (every, always) = (SyncPolicy::EverySec, SyncPolicy::Always);
     assert_eq!(
         after(|_| {}, every, false),

@@ -47,7 +47,7 @@ proptest! {
                     let which = which % hints.len();
                     replica.committer.commit_pending();
                     let all = replica.hints().after(owner, None, usize::MAX).unwrap();
-                    // Include a duplicate and an unknown hint number.
+                    // Deleting hints must tolerate a repeated hint number and one that does not exist.
                     replica.hints().forget(owner, &[all[which].0, all[which].0, 1_000]).unwrap();
                     hints.remove(which);
                 }
@@ -128,7 +128,7 @@ fn write_over_the_hint_size_limit_stores_its_rows_but_no_hint() {
 }
 
 #[test]
-fn coordinator_can_store_a_hint_from_its_replication_callback() {
+fn coordinator_can_store_a_hint_for_a_write_while_it_is_committing_that_write() {
     let (_, replica) = new(1);
     let tell = |delta: Delta, _| {
         replica

@@ -65,7 +65,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
-    fn conditional_write_conflicts_exactly_when_it_missed_a_relevant_version(
+    fn conditional_write_conflicts_only_on_replicas_with_a_version_its_coordinator_missed(
         history in proptest::collection::vec((any::<bool>(), any_deed(), any::<bool>()), 0..6),
         deed in any_deed(),
     ) {
@@ -135,7 +135,7 @@ fn writes_that_read_existing_data_are_marked_conditional() {
 }
 
 #[test]
-fn write_is_reported_as_intact_conflicting_or_overwritten() {
+fn replica_reports_whether_a_write_is_still_current_has_a_sibling_or_was_overwritten() {
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
     assert_eq!(one.outcome(REGION, &attempt, 0), Ok(WriteOutcome::Stands));
@@ -160,8 +160,8 @@ fn write_is_reported_as_intact_conflicting_or_overwritten() {
     );
 }
 
-/// An appended value refers to the value that it extends. Otherwise a deposed coordinator would withdraw its `APPEND` and apply
-/// it twice.
+/// A deposed coordinator must recognize that a later value already includes its `APPEND`, even if it missed a delta in between.
+/// Otherwise it would retry the command and append twice.
 #[test]
 fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them() {
     let (one, other) = (new(1).1, new(2).1);
@@ -189,7 +189,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
 }
 
 #[test]
-fn changes_by_other_nodes_are_detected_even_if_they_leave_no_rows() {
+fn replica_detects_remote_writes_and_deletions_received_after_a_given_local_write() {
     let (one, other) = (new(1).1, new(2).1);
     let last = |delta: &Delta| delta.rows[0].1.new[0].dot;
     let attempt = last(&set(&one, "k", "mine"));
@@ -247,7 +247,8 @@ fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().replicated.unwrap();
-    // The withdrawal must work whether it arrives before or after the withdrawn write.
+    // The delta that undoes the first attempt must have the same effect whether a replica receives it before or after that
+    // attempt.
     for first in [true, false] {
         let third = new(3).1;
         apply(&third, &set(&new(2).1, "k", "theirs"));
@@ -294,7 +295,7 @@ fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt()
 }
 
 #[test]
-fn write_rollback_neither_undoes_increments_nor_restores_overwritten_ones() {
+fn rolling_back_an_incr_has_no_effect_and_rolling_back_a_set_on_a_counter_acts_as_del() {
     let (one, other) = (new(1).1, new(2).1);
     let mine = incr(&one, "n", 1);
     assert!(mine.only_shares() && !set(&one, "k", "v").only_shares());
@@ -302,7 +303,8 @@ fn write_rollback_neither_undoes_increments_nor_restores_overwritten_ones() {
     one.update_again::<_, _, Fault>(REGION, 0, &mine, nothing, Some(|delta, _| delta))
         .unwrap();
     assert_eq!(text(&one, "n").as_deref(), Some("1"));
-    // A `SET` replaces a counter that another node keeps incrementing. Withdrawing the `SET` must act like a `DEL`.
+    // A `SET` overwrites a counter of 5 and is then rolled back. The 5 must stay deleted, so another node's later increment by 2
+    // yields 2.
     apply(&one, &incr(&other, "m", 5));
     let attempt = set(&one, "m", "100");
     let (_, commit) = one

@@ -1,4 +1,4 @@
-//! Tests the check for rows that an anti-entropy pull has missed.
+//! Tests how anti-entropy verifies, before it merges a peer's clock, that it has received all of that peer's rows.
 
 use super::*;
 

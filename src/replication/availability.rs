@@ -124,7 +124,8 @@ impl Coordinator {
                 ..own
             },
             Some(standing) if standing.live => standing.health,
-            // A third node can relay commands, but a coordinator needs direct connections to the replicas.
+            // A node that is reachable only through a relay counts as healthy, unless this node is the coordinator: commands can
+            // be relayed, but a coordinator needs direct connections to the replicas.
             Some(standing) if standing.via.is_some() && coordinator != view.me => Health::WELL,
             _ => Health::default(),
         };
@@ -132,7 +133,8 @@ impl Coordinator {
         let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
         let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
         let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
-        // A step waits for a reachable majority of owners instead of using stand-ins, even if those owners cannot store anything.
+        // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
+        // owners have full disks.
         let is_stuck =
             is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
         if is_stuck || !is_read && !has_space(coordinator) {
@@ -151,7 +153,8 @@ impl Coordinator {
                 need.zones = need.zones.min(u8::try_from(zones).unwrap_or(u8::MAX));
             }
             let mut of_owners = need;
-            // With two owners, each has every committed step, so a read needs no majority.
+            // A fenced region needs a majority of its owners. A region with two owners is exempt: every committed step is stored
+            // on both, so either can serve a read.
             if is_fenced && owners.len() > 2 {
                 of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
             }

@@ -37,7 +37,8 @@ const BATCH_BYTES: usize = 64 << 10;
 
 type Call = BoxFuture<'static, Result<Response, CallError>>;
 
-/// The streams to all peers. It is also the coordinator's [`Env`], so that no call overtakes an open batch.
+/// The streams of batched deltas to all peers. This type also wraps the coordinator's [`Env`], so that no other request to a peer
+/// overtakes the deltas in an unsent batch.
 pub(super) struct ChangeStreams {
     env: Arc<dyn Env>,
     committer: Committer,
@@ -59,7 +60,7 @@ struct Flight {
     answer: Option<Result<Acknowledgement, CallError>>,
     /// The waker of the task that awaits each change, indexed by the change's position in the batch.
     waiting: Vec<Option<Waker>>,
-    /// Callbacks that handle the results of changes that no task awaits.
+    /// Callbacks that process the peer's response for those deltas of the batch that no task is waiting for.
     behind: Vec<Box<dyn FnOnce() + Send>>,
 }
 

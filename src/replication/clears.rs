@@ -83,8 +83,9 @@ impl Tombstones<'_> {
         Ok(())
     }
 
-    /// Corrects counters in these keys that this node deleted while another node incremented them, by subtracting the value at
-    /// deletion. Does nothing while a peer may hold changes to the region that this node lacks.
+    /// Corrects counters in these keys that this node deleted while another node incremented them. The value at deletion is
+    /// subtracted, so that only the concurrent increments remain. Does nothing while a peer may hold changes to the region that
+    /// this node lacks.
     pub(crate) async fn reconcile_counters(
         self,
         region: Region,
@@ -147,8 +148,8 @@ impl Tombstones<'_> {
         self.clocks_of(region, owners.into_iter()).await
     }
 
-    /// Fetches the region's clock from each non-owner, which may have been a stand-in. Returns `None` if one refuses, since it
-    /// may still hold rows.
+    /// Fetches the region's clock from each non-owner, since a former stand-in may still hold rows that a range tombstone must
+    /// delete. Returns `None` if one refuses; the tombstone must then be kept.
     async fn clocks_of_others(self, region: Region) -> Option<Vec<Clock>> {
         let view = self.core.view.load_full();
         let owners = self.core.view.load().holders(region);

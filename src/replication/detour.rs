@@ -15,7 +15,7 @@ use crate::resp::Reply;
 struct Detour {
     region: Region,
     task: Task,
-    /// The count of reads that had failed on damaged data before the command started.
+    /// The number of reads that had failed on damaged data when the command started, for detecting new failures while it runs.
     failed_reads: u64,
 }
 

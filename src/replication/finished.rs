@@ -33,7 +33,7 @@ impl Finished {
         }
     }
 
-    /// Returns the result of a command that wrote nothing. An error reply counts as a rejection.
+    /// Wraps the reply of a command that wrote nothing. The outcome is "not done" for an error reply, and "done" otherwise.
     pub fn reply(reply: Reply) -> Finished {
         let outcome = if reply.is_error() {
             CommandOutcome::NotDone(Obstacle::Rejected)
@@ -93,7 +93,8 @@ impl Finished {
             }));
         }
         let wrote = wrote.last();
-        // Only a peer that understands outcomes can cause `OtherTerm`, so send it even if that peer has left the cluster view.
+        // Use the response format with an outcome if the peer supports it. Only such a peer can cause `OtherTerm`, so use the
+        // format for that outcome even if the peer is no longer in the cluster view.
         if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
             Response::Finished {
                 reply,
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_outcome_is_parsed_from_error_text_only_if_the_peer_sent_none() {
+    fn a_commands_outcome_is_parsed_from_error_text_only_if_the_peer_sent_no_outcome_code() {
         let outcome_of = |response: Response| {
             let mut frame = BytesMut::new();
             response.put(&mut frame);

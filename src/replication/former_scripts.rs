@@ -18,7 +18,7 @@ pub(crate) fn answer_failover(update: &FailoverUpdate) -> Response {
             reply: Reply::Int(0),
             wrote: None,
         },
-        // The peer treats any response other than `Reply` as a refusal.
+        // Decline to be the script's standby: a 0.2.0 peer treats any response other than `Reply`, even `Done`, as a refusal.
         _ => Response::Done,
     }
 }
@@ -33,8 +33,9 @@ pub(crate) fn answer_resent() -> Response {
     }
 }
 
-/// Returns the record that marks a delta with its write's idempotency id. Without it, a 0.2.0 replica would not recognize a
-/// resend of the write, and would run it again if this node dies before replying.
+/// Returns a record to attach to a write's delta, with the write's idempotency id and an `UNKNOWN` reply. If this node dies
+/// before replying and the write is resent to a 0.2.0 replica, that replica returns this reply instead of running the write
+/// again.
 pub(super) fn tag(id: IdempotencyId) -> Box<Answered> {
     let mut reply = BytesMut::new();
     unknown().put(&mut reply);

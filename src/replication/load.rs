@@ -15,7 +15,8 @@ use crate::metrics;
 pub(crate) struct Entered {
     /// Delays the completion of ownership changes until the command, which uses the owners from its start, has ended.
     _epoch: Option<Arc<OwnershipEpoch>>,
-    /// The command's share of the load limit. Dropped last, so that zero load implies that no command delays an ownership change.
+    /// The command's share of the load limit. It is dropped after `_epoch`, so that a node with zero load has no command that
+    /// still delays an ownership change.
     _share: Share,
 }
 
@@ -39,7 +40,8 @@ impl Entered {
     }
 }
 
-/// Work that continues after its reply counts as load, but does not delay ownership changes.
+/// Creates the guard for work that continues after its command has replied. The work counts toward the load limit but, unlike a
+/// running command, does not delay a layout change.
 impl From<Share> for Entered {
     fn from(share: Share) -> Entered {
         Entered {

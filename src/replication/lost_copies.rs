@@ -1,5 +1,5 @@
-//! Members that may have lost their copy of an acknowledged write, which then is on fewer than W
-//! nodes until hints and anti-entropy have replaced it.
+//! Tracks the members that may have lost acknowledged writes. Such writes may be on fewer than W nodes until hints and
+//! anti-entropy restore the lost copies.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ struct State {
     healing: Healing,
 }
 
-/// Whether the owners have all writes that stand-ins have acknowledged.
+/// How certain this node is that stand-ins have delivered all the writes that they acknowledged to the owners.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Healing {
     #[default]
@@ -36,7 +36,8 @@ pub(super) enum Healing {
 }
 
 impl LostCopies {
-    /// Updates the state from the current view. Must be called regularly.
+    /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
+    /// once all members have counted in quorums for [`HEALED_AFTER`].
     pub(super) fn observe(&self, view: &ClusterView) {
         let mut state = self.0.lock();
         let is_whole = view.nodes.keys().all(|node| view.counts(*node));
@@ -73,12 +74,13 @@ impl LostCopies {
         self.0.lock().healing
     }
 
-    /// Records that stand-ins may hold data.
+    /// Stops treating the cluster as fully repaired, because stand-ins may hold writes that the owners lack.
     pub(super) fn doubt(&self) {
         self.0.lock().healing = Healing::Unknown;
     }
 
-    /// Records that no stand-in holds data.
+    /// Records that the members have reported holding no data as stand-ins. Has no effect unless the state is
+    /// [`Healing::Likely`].
     pub(super) fn confirm_healing(&self) {
         let mut state = self.0.lock();
         if state.healing == Healing::Likely {

@@ -156,24 +156,24 @@ pub enum Started {
     Replicating(BoxFuture<'static, Finished>),
 }
 
-/// Routes and runs commands. Dereferences to the core that it shares with its components.
+/// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
 pub struct Coordinator {
     core: Arc<CoordinatorCore>,
     /// Notified when slots move to other nodes.
     slots_moved: Arc<Notify>,
     peer_latencies: Arc<PeerLatencies>,
-    /// The peers' monotonic clocks.
+    /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: Uptimes,
     lost_copies: Arc<lost_copies::LostCopies>,
     /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
     /// The bytes that clients may write before they must wait for eviction.
     credit: Arc<write_credit::WriteCredit>,
-    /// Limits the replication that continues after the client has its reply.
+    /// Limits the number and total size of the deltas that are still being replicated after their clients have had a reply.
     behind: Arc<Budget>,
     scripts: Arc<Scripts>,
     libraries: Libraries,
-    /// Keeps writes that change nothing visible from failing a `WATCH`.
+    /// Tracks writes that leave a watched key's visible value unchanged, so that they do not abort the watching client's `EXEC`.
     watched: Arc<scripts::watched::Watched>,
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<Waiters>,

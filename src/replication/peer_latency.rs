@@ -32,7 +32,8 @@ const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
 /// A slow peer is awaited for at most the peer timeout divided by this, which leaves time to try a stand-in.
 const LEFT: u32 = 3;
 
-/// The token bucket for hedges: each request adds `EARNED` tokens, up to `SAVED`.
+/// The token bucket that limits hedged requests (extra requests sent when a peer is slow). Each ordinary request adds `EARNED`
+/// tokens, and the bucket holds at most `SAVED`.
 const EARNED: f64 = 0.05;
 const SAVED: f64 = 10.0;
 
@@ -122,13 +123,14 @@ impl PeerLatencies {
         far.max(LEAST_FORBEARANCE).min(self.most / LEFT)
     }
 
-    /// Counts a request, which adds to the budget for hedges.
+    /// Counts a request. Each one adds to the budget for hedges: duplicate requests to a second peer when the first is slow.
     pub(crate) fn asked(&self) {
         let mut hedges = self.hedges.lock();
         *hedges = (*hedges + EARNED).min(SAVED);
     }
 
-    /// Takes one hedge from the budget. Returns false if the budget is exhausted.
+    /// Returns whether the budget allows a hedged read (an extra request to another replica when one is slow), and if so deducts
+    /// one.
     pub(crate) fn may_hedge(&self) -> bool {
         let mut hedges = self.hedges.lock();
         let may = *hedges >= 1.0;
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_hedged_at_p99_latency_and_go_to_a_stand_in_much_later() {
+    fn the_hedge_delay_is_the_peers_p99_latency_and_the_give_up_delay_is_much_longer() {
         let mixed = (0..1000).map(|at| if at % 50 == 0 { 20 * MS } else { 2 * MS });
         let peer_latencies = after(mixed);
         let hedge = peer_latencies.hedge_after(PEER);

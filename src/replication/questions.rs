@@ -70,7 +70,7 @@ impl Questions {
         })
     }
 
-    /// Sends the peer's open batch, if any.
+    /// Sends the row queries collected for `peer`, if any, as one request, and passes each result to the read that awaits it.
     pub(crate) fn close(&self, peer: NodeId) {
         let Some(unsent) = self.open.lock().remove(&peer) else {
             return;
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_query_omitted_from_a_batched_response_is_resent_individually() {
+    async fn a_row_query_left_unanswered_in_a_batch_is_resent_individually() {
         let (digests, messages) = ask_all(&[(1, 3), (1, 400), (1, 5)]).await;
         assert_eq!(digests, [3, 400, 5].map(Some));
         assert_eq!(messages, [(1, 0), (1, 3)]);

@@ -107,7 +107,7 @@ impl Question<'_> {
     }
 }
 
-/// Which peers to ask about rows, and how.
+/// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
 pub(super) struct Asking {
     /// The number of peers that must respond.
     pub others: usize,
@@ -125,7 +125,7 @@ struct Merged {
     repair: Option<fan_out::Call>,
     /// The head rows of keys whose element digests differ at the peer.
     differing: Vec<Bytes>,
-    /// The head rows of collections that differ at the peer and have more than [`LEVELLED`] rows.
+    /// Like `differing`, for collections of more than [`LEVELLED`] rows, whose repair may be left to anti-entropy.
     large: Vec<Bytes>,
 }
 
@@ -203,8 +203,8 @@ impl QuorumReader {
                     Ok(responders) => responders,
                     Err(fault) => return Finished::not_done(fault),
                 };
-                // After a local storage failure, the read may lack versions that peers omitted because this node had them in
-                // memory.
+                // Fail the read if the local store failed meanwhile. Peers sent only the versions that this node lacked, and the
+                // failure may have lost some that it held only in memory.
                 let why = if was_sound && this.core.replica.intake().check_sound().is_err() {
                     "the store of this node has just failed".to_owned()
                 } else if responders.len() < asking.others {
@@ -315,8 +315,8 @@ impl QuorumReader {
         (here, asking)
     }
 
-    /// Evaluates a read locally, and also returns whether it [encountered expired data](View::has_met_expired). Returns `None` if
-    /// its rows have gained a version since the peers responded.
+    /// Evaluates a quorum read on the local rows, and also returns whether it [encountered expired data](View::has_met_expired).
+    /// Returns `None` if the rows have since gained a version that was not checked against the responding peers.
     fn read_here(
         &self,
         region: Region,
@@ -347,8 +347,9 @@ impl QuorumReader {
         Some((answer.into(), has_met_expired))
     }
 
-    /// Returns whether every local version of a command's keys has been checked against the responding peers. `cell` reads a key
-    /// under the region's lock. Unreadable rows are skipped, since the command will fail on them.
+    /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that
+    /// arrived later may be one that a peer knows is deleted. `cell` reads a key under the region's lock. Unreadable rows are
+    /// skipped, since the command will fail on them.
     pub(super) fn is_vetted(
         &self,
         vetted: &Vetted,
@@ -441,8 +442,8 @@ impl QuorumReader {
         Ok(())
     }
 
-    /// Merges a peer's response and counts the peer toward the quorum, unless it must be repaired first or its elements could not
-    /// be merged.
+    /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. The peer is not
+    /// counted if its copy must first be repaired, or if its collection elements could not be merged.
     async fn take_answers<'a>(
         &'a self,
         question: &mut Question<'a>,
@@ -487,7 +488,8 @@ impl QuorumReader {
             })),
             // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
             (Ok(Ok(())), _) => question.responders.push(peer),
-            // The elements could not be synced. The peer still counts if this node has all its acknowledged writes.
+            // The collection's elements could not be synced with this peer. It still counts toward the read quorum if no read
+            // repair is required and this node has all its acknowledged writes. Otherwise, query the next peer.
             _ => {
                 if !repairs && has_all().await {
                     question.responders.push(peer);
@@ -590,8 +592,8 @@ impl QuorumReader {
         }
     }
 
-    /// Records the time so far as the latency of peers that have not answered, and counts the
-    /// hedges that paid off.
+    /// Records the elapsed time as the latency of peers that have not answered. Also counts, for the metrics, the hedged (extra)
+    /// requests that were answered while an original request was still pending.
     fn note_the_slow(&self, question: &Question) {
         if question
             .pending
@@ -611,7 +613,7 @@ impl QuorumReader {
         }
     }
 
-    /// Queries a peer about rows, and adds the dots sent in the query to `named`.
+    /// Asks a peer to compare its versions of `rows` with the local ones. Adds the dots of those local versions to `named`.
     fn ask<'a>(
         &'a self,
         peer: NodeId,

@@ -63,8 +63,8 @@ impl Coordinator {
 }
 
 impl Reaper<'_> {
-    /// Notes members that have restarted or left. Must be called regularly, also while nothing is
-    /// reaped.
+    /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
+    /// while no expired keys are being deleted.
     pub(crate) fn note_lost_copies(self) {
         self.lost_copies.observe(&self.core.view.load());
     }
@@ -82,7 +82,8 @@ impl Reaper<'_> {
             && self.lost_copies.decides_expiry(self.coordinator, region)
     }
 
-    /// Asks all members whether they hold rows as stand-ins for the regions that this node coordinates.
+    /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
+    /// rows of them as stand-ins.
     async fn confirm_healing(self, view: &ClusterView) {
         let own = view
             .ring
@@ -113,7 +114,8 @@ impl Reaper<'_> {
         }
     }
 
-    /// Runs `TYPE` on each expired key, so that a step deletes it. Returns whether all succeeded.
+    /// Deletes expired keys by running the cheap read `TYPE` on each: a step deletes any expired key that it reads. Returns
+    /// whether all succeeded.
     async fn reap_by_steps(self, db: Db, expired: &[Expired]) -> bool {
         let reads = expired.iter().map(|Expired { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
@@ -131,8 +133,8 @@ impl Reaper<'_> {
         if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
             self.confirm_healing(&view).await;
         }
-        // A node whose clock is behind still sees the key, and its extension of the TTL may be in
-        // flight.
+        // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
+        // key's TTL, and that write needs time to arrive.
         let late = if view.is_alone() {
             Duration::ZERO
         } else {
@@ -190,7 +192,8 @@ impl Reaper<'_> {
         now: u64,
         strays: &Strays,
     ) -> Result<bool, Fault> {
-        // Row queries miss a TTL extension that exists only as an intent, so earlier terms' intents must be resolved first.
+        // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
+        // querying the owners' rows would not reveal that.
         let fence = match view
             .has_steps()
             .then(|| takeover::term_or_begin(self.coordinator, region))
@@ -304,7 +307,8 @@ impl Reaper<'_> {
         let has_nothing = |node: &NodeId| {
             !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
         };
-        // A removed member may have acknowledged writes too, and counts as missing until its partitions have new owners.
+        // A removed member may have held acknowledged writes, so count it as a node that has not responded until it is out of the
+        // layout.
         let removed = view
             .ring
             .preference(region.partition)

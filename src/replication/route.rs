@@ -53,7 +53,7 @@ impl Coordinator {
         }
     }
 
-    /// Starts a command of several regions: as one step where that is possible, and otherwise key by key.
+    /// Starts a command whose keys lie in several regions: as one atomic step if possible, and otherwise key by key.
     fn start_across(self: &Arc<Self>, task: Task, regions: KeyRegions) -> Started {
         let this = self.clone();
         self.multi_key()
@@ -82,7 +82,8 @@ impl Coordinator {
         }
     }
 
-    /// Gives the throttle the latency of a client's command, unless the command failed.
+    /// Reports a client command's latency to the throttle, which slows background work when latency rises. Failed commands are
+    /// not reported.
     pub fn note(&self, took: Duration, reply: &Reply) {
         if !reply.is_error() {
             self.throttle.note(took);
@@ -171,7 +172,8 @@ impl Coordinator {
         }))
     }
 
-    /// Starts a single-region command outside a step. A write changes rows immediately, and a read ignores pending intents.
+    /// Starts a single-region command without the atomic commit protocol. A write is applied locally and then replicated. A read
+    /// does not wait for the outcome of unfinished steps.
     #[inline]
     pub(super) fn start_unfenced(
         self: &Arc<Self>,
@@ -271,7 +273,8 @@ impl Coordinator {
                     };
                     let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
                     trace::note(Step::Answered(node));
-                    // Retry at the same node if the command timed out unstarted behind a large operation.
+                    // Retry at the same node if the command's deadline passed before it could start, while a large operation
+                    // occupied the region.
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
@@ -315,7 +318,8 @@ impl Coordinator {
         time_limit: Duration,
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
-        // A multi-key step may make progress in any region.
+        // Progress of large work in the command's region extends the timeout. For a step that may use any keys, progress in any
+        // region (`None`) does.
         let region =
             (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
         drop(request);
@@ -326,8 +330,8 @@ impl Coordinator {
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
             let later = later.map(|read| read + time_limit);
-            // Keep waiting while large work progresses in any region, since the command may be queued behind a large step. Timing
-            // out would force a new term, which would abort that step.
+            // Keep waiting for the coordinator while a large command or transfer progresses in any region, since the forwarded
+            // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
             let behind_a_step = || {
                 let view = self.view.load();
                 self.progress
@@ -366,7 +370,7 @@ impl Coordinator {
             .unwrap_or_else(|| self.quorums.is_strict(task.db))
     }
 
-    /// Returns whether a task names only keys of this region, and can run over a draft of it.
+    /// Returns whether a task is a read or write whose keys are all declared in its arguments and all lie in `region`.
     pub(super) fn lies_in(&self, region: Region, task: &Task) -> bool {
         matches!(task.spec.run, Handler::Read(_) | Handler::Write(_))
             && matches!(self.regions_of(task), Regions::One(own) if own == region)

@@ -185,7 +185,8 @@ impl CoordinatorCore {
         self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
     }
 
-    /// Begins a large operation: moves other tasks off this thread, and makes all nodes extend their timeouts.
+    /// Begins a long-running operation in `region`. Moves other tasks off this thread, and reports progress until the guard is
+    /// dropped, so that nodes waiting for the region extend their timeouts.
     pub(super) fn begin_large(&self, region: Region) -> ProgressGuard {
         self.env.step_aside();
         self.progress.begin(region)
@@ -204,8 +205,8 @@ impl CoordinatorCore {
             .await
     }
 
-    /// Returns the fewest owners that may hold a write when clients first see it. A step commits at a majority, even if W is
-    /// larger.
+    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority
+    /// if the cluster uses steps, since a step commits at a majority.
     pub(crate) fn least_copies(&self, owners: usize, write: usize) -> usize {
         if self.view.load().has_steps() {
             write.min(owners / 2 + 1)

@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trace_events_round_trip_with_any_reply() {
+    fn trace_events_attached_to_a_reply_can_be_separated_from_it_unchanged() {
         let steps = vec![TracedStep {
             at_us: 12,
             node: "n".into(),

@@ -13,7 +13,8 @@ use crate::ring::Token;
 
 pub(super) type Dots = SmallVec<[Dot; 2]>;
 
-/// The versions that a quorum read has checked against each peer. With no peers (the default), all count as checked.
+/// Tracks which local versions a quorum read has checked against each peer, since an unchecked version may be one that the peer
+/// has deleted. With no peers (the default), all count as checked.
 #[derive(Default)]
 pub(super) struct Vetted {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
@@ -23,17 +24,20 @@ pub(super) struct Vetted {
     by_peer: SmallVec<[Covered; 2]>,
 }
 
-/// The versions that a quorum read has checked against one peer.
+/// The local versions that a quorum read has compared with one peer. Any other local version may be one that the peer knows to be
+/// deleted.
 struct Covered {
     peer: NodeId,
     /// The dots of head rows that were in the query to the peer or in its response, sorted.
     dots: Dots,
-    /// The [count of elements received](Arrivals::mark) for the keys when the peer was last queried, to detect later ones.
+    /// The keys' [element arrival counter](Arrivals::mark) when the peer was last queried. If it has changed since, elements may
+    /// have arrived that were not checked against this peer.
     arrivals: u32,
 }
 
 impl Vetted {
-    /// Starts tracking a query for `keys`. `last_own` is the last dot that this node has issued.
+    /// Starts tracking which versions of `keys` a quorum read has checked against each peer. `last_own` is the last dot that this
+    /// node has issued.
     pub(crate) fn since(last_own: Dot, keys: impl Iterator<Item = Token>) -> Vetted {
         Vetted {
             last_own: Some(last_own),
@@ -42,12 +46,14 @@ impl Vetted {
         }
     }
 
-    /// Notes that a peer is about to be asked.
+    /// Records how many elements of the keys have arrived from other nodes so far. Call it just before querying `peer`, to detect
+    /// later arrivals, which its response does not cover.
     pub(crate) fn note_asked(&mut self, peer: NodeId, arrivals: &Arrivals) {
         self.of(peer).arrivals = arrivals.mark(&self.keys);
     }
 
-    /// Notes dots that a peer is asked about, or has sent.
+    /// Marks `dots` as checked against `peer`, because they were in the query to it or in its response. They need no second
+    /// query.
     pub(crate) fn note(&mut self, peer: NodeId, dots: impl IntoIterator<Item = Dot>) {
         let noted = &mut self.of(peer).dots;
         noted.extend(dots);
@@ -75,7 +81,8 @@ impl Vetted {
         self
     }
 
-    /// Returns the peers against which some version in `cell` has not been checked.
+    /// Returns the peers whose responses to this quorum read do not cover every version in `cell`. Such a peer may know that an
+    /// uncovered version is deleted.
     pub(crate) fn unsure_of<'a>(&'a self, cell: &'a Cell) -> impl Iterator<Item = NodeId> + 'a {
         let is_new = move |dot: &Dot| {
             self.last_own
@@ -91,7 +98,8 @@ impl Vetted {
             .map(|it| it.peer)
     }
 
-    /// Returns the peers whose responses are outdated, because a collection element arrived after they were queried.
+    /// Returns the peers that were queried before this node last received a collection element for the keys being read. Their
+    /// responses cannot show whether that element is superseded.
     pub(crate) fn asked_too_early(&self, arrivals: &Arrivals) -> impl Iterator<Item = NodeId> {
         let now = arrivals.mark(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);

@@ -80,7 +80,7 @@ impl CopyCounter<'_> {
                 counts.push(self.count_copies(writes, *origin, span, synced, limit));
             }
             let Some(least) = join_all(counts).await.into_iter().min() else {
-                // The connection wrote nothing, so every live replica counts.
+                // The connection has no writes to wait for, so report the number of live replicas, using partition 0 as a sample.
                 let partition = Partition(0);
                 return self
                     .core
@@ -117,7 +117,7 @@ impl CopyCounter<'_> {
                 .collect();
             (nodes, view.holders(region))
         };
-        // A sole owner has no replicas to wait for, and issues no dots for deletions.
+        // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
         if owners.len() == 1 {
             writes.confirm(origin, span.last, synced, DotSpan::SETTLED);
             return 1;
@@ -150,8 +150,8 @@ impl CopyCounter<'_> {
             || has_gaps
                 && timeout_at(limit, self.is_actor_among(actor, &answered)).await == Ok(true)
         {
-            // Dots that no node has were skipped after a crash or an aborted step. But the span's first and last dots are real
-            // writes, so if one of those is missing, a write was lost.
+            // Do not wait for dots that no node has: a crash or an aborted step left them unused. But the range's first and last
+            // dots belong to real writes, so if no node has one of those, a write was lost.
             is_lost = [span.first, span.last]
                 .iter()
                 .any(|end| nowhere.contains(Dot::new(actor, *end)));
@@ -160,8 +160,8 @@ impl CopyCounter<'_> {
             }
         }
         let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
-        // Report a lost write in this `WAIT` only, not in all later ones. `WAITAOF` is exempt, since a slow disk sync looks like
-        // a loss.
+        // Stop tracking writes that all owners have, and lost writes, which would otherwise lower the result of every later
+        // `WAIT`. `WAITAOF` keeps tracking the latter, because it cannot tell a lost write from a slow disk sync.
         let is_settled = copies >= owners.len() || is_lost && !synced;
         let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
         span.copies[usize::from(synced)] = copies;
@@ -226,7 +226,7 @@ impl CopyCounter<'_> {
                 _ => return None,
             }
         }
-        // Wait for the disk sync after reading the clock, so that the sync covers every dot in it.
+        // Wait for the fsync only after reading the replica's clock, so that every write in that clock is then on disk.
         let has_last = if is_here {
             self.core.replica.has(region, dot) && (!synced || self.synced(limit).await)
         } else {

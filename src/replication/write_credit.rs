@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 /// The estimated storage overhead per argument.
 const ARGUMENT_BYTES: usize = 24;
 
-/// The bytes that this node's clients may still write.
+/// The number of bytes that this node's clients may write before they must wait for eviction.
 #[derive(Default)]
 pub(crate) struct WriteCredit {
     is_on: AtomicBool,
     is_full: AtomicBool,
     left: AtomicI64,
-    /// The low-water mark at which writers request more credit.
+    /// When the bytes that clients may still write (`left`) fall to this level, a write wakes the evictor to grant more.
     low: AtomicI64,
     is_wanted: AtomicBool,
     /// Since when writers have been waiting.
@@ -44,14 +44,16 @@ impl WriteCredit {
         self.is_full.load(SeqCst)
     }
 
-    /// Resets the credit after a configuration change. If `is_on`, writes wait for the evictor's next measurement.
+    /// Resets how many bytes clients may write, after a configuration change. If `is_on`, the credit is zero, so writes wait
+    /// until the eviction loop has measured the data and granted more. Otherwise it is unlimited.
     pub(crate) fn reset(&self, is_on: bool) {
         self.is_on.store(is_on, SeqCst);
         self.grant(if is_on { 0 } else { u64::MAX }, false);
         self.turn_due.notify_one();
     }
 
-    /// Sets how many bytes clients may write before they must wait for eviction.
+    /// Sets how many bytes clients may write before they must wait for eviction. `is_full` means that a node exceeds `max-data`
+    /// and can evict nothing, so commands that add data are refused.
     pub(crate) fn grant(&self, bytes: u64, is_full: bool) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.is_full.store(is_full, SeqCst);

@@ -74,7 +74,8 @@ pub(super) struct DotSpan {
 }
 
 impl DotSpan {
-    /// A special replica count that ends further checks: all owners have the writes, or they were reported as lost.
+    /// The value in `copies` that means that `WAIT` need not check these writes again: all owners have them, or they were already
+    /// reported as lost.
     pub(crate) const SETTLED: u8 = u8::MAX;
 
     fn of(dot: Dot) -> DotSpan {
@@ -94,7 +95,8 @@ pub struct ConnectionWrites {
 }
 
 impl ConnectionWrites {
-    /// Records a command's writes for `WAIT`. A single node keeps only the last, since a node that joins first copies them all.
+    /// Records a command's writes, so that `WAIT` can count their replicas. In a one-node cluster only the last write is kept,
+    /// since any node that joins later copies all data before it counts as a replica.
     #[inline]
     pub fn note(&mut self, wrote: &Wrote, is_alone: bool) {
         if is_alone {
@@ -105,7 +107,7 @@ impl ConnectionWrites {
     }
 
     fn note_one(&mut self, (region, dot): (Region, Dot)) {
-        // Counter 0 means no dot: a 0.2.0 coordinator issues none for a deletion.
+        // A coordinator of version 0.2.0 issues no dot for a deletion, and reports counter 0. `WAIT` cannot track such a write.
         if dot.counter == 0 {
             return;
         }
@@ -119,7 +121,8 @@ impl ConnectionWrites {
         *span = new;
     }
 
-    /// Returns the dot ranges whose replicas must still be counted. The range of the last write is always counted again.
+    /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `synced`) must still count replicas. The range of
+    /// the last write is always included.
     pub(super) fn open(&self, synced: bool) -> BTreeMap<Origin, DotSpan> {
         let mut open = BTreeMap::<Origin, DotSpan>::new();
         if let Some(spans) = &self.spans {

@@ -457,8 +457,9 @@ fn short_header(buffer: &[u8]) -> Option<(u8, usize, usize)> {
     }
 }
 
-/// Doubles the buffer's space, by at least one read and at most up to the declared length. A large bulk string needs few copies,
-/// and a false length causes no large allocation.
+/// Grows the buffer towards `announced`, the length that the client declared. Each call at most doubles it or adds `READ_BYTES`,
+/// whichever is more. A large bulk string is thus copied only a few times, and declaring a length without sending the data
+/// allocates little.
 fn make_room(buffer: &mut BytesMut, announced: usize) {
     let missing = announced.saturating_sub(buffer.len());
     let room = missing.min(buffer.len().max(READ_BYTES));
@@ -532,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn two_bytes_are_skipped_after_each_bulk_whatever_they_are() {
+    fn the_crlf_after_a_bulk_string_is_skipped_without_being_checked() {
         assert_eq!(requests(b"*2\rX$1\r\naXY$1\r?b\0\0"), [vec!["a", "b"]]);
     }
 
@@ -605,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_may_be_as_long_as_the_limit() {
+    fn an_inline_request_of_exactly_the_maximum_length_is_accepted() {
         let word = vec![b'w'; MAX_INLINE_BYTES];
         assert_eq!(
             requests(&[&word[..], b"\n"].concat()),
@@ -614,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_have_not_authenticated_get_small_limits() {
+    fn unauthenticated_requests_are_limited_to_ten_arguments_of_16_kib() {
         assert_eq!(
             decode_by(unauthenticated(), b"*10\r\n$16384\r\n", 1),
             (vec![], None)

@@ -115,7 +115,8 @@ impl ReplyShape {
         }
     }
 
-    /// Returns an item's contribution to the count: its length for a bulk string chunk, and otherwise 1.
+    /// Returns how much of the length in the reply's header an item accounts for: its bytes for a bulk string chunk, and
+    /// otherwise 1.
     fn size_of(self, item: &Reply) -> u64 {
         match (self, item) {
             (ReplyShape::Bulk, Reply::Bulk(piece)) => piece.len() as u64,
@@ -333,7 +334,8 @@ mod tests {
         Long::new(shape, count, (0..there).map(Reply::Int))
     }
 
-    /// Creates a streamed reply of numbers in batches of three. Only the first batch is local.
+    /// Creates a streamed reply that announces `count` items and yields the numbers `0..there`. The first three are buffered; the
+    /// rest are fetched three at a time, as if from another node.
     fn numbers_elsewhere(shape: ReplyShape, count: u64, there: i64) -> Long {
         let part = move |from: i64| {
             (from..there.min(from + 3))

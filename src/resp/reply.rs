@@ -412,7 +412,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn a_truncated_compact_reply_is_rejected(reply in any_reply(), keep in 0.0..1.0) {
+        fn a_truncated_binary_encoding_of_a_reply_is_rejected(reply in any_reply(), keep in 0.0..1.0) {
             let whole = compact(&reply);
             let cut = (whole.len() as f64 * keep) as usize;
             prop_assert!(Reply::read(&mut Reader::new(whole.slice(..cut))).is_err());

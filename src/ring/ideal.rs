@@ -159,12 +159,14 @@ impl Zone {
         );
     }
 
-    /// Returns how many replicas the zone's ideal load is below its minimum, as a numerator over `share.parts`.
+    /// Returns the number of replicas by which the zone's ideal load falls short of its minimum, or 0. The result is multiplied
+    /// by `share.parts` to keep it an integer.
     fn short(&self, partitions: u128) -> u128 {
         (partitions * u128::from(self.least) * self.share.parts).saturating_sub(self.share.of)
     }
 
-    /// Returns how many replicas the zone's ideal load is above its maximum, as a numerator over `share.parts`.
+    /// Returns the number of replicas by which the zone's ideal load exceeds its maximum, or 0. The result is multiplied by
+    /// `share.parts` to keep it an integer.
     fn over(&self, partitions: u128) -> u128 {
         self.share
             .of
@@ -227,7 +229,8 @@ impl Level {
     }
 }
 
-/// Returns the largest per-zone owner count ℓ for which Σ min(zone size, ℓ) does not exceed `owners`.
+/// Returns the largest number of a partition's replicas that every zone can be given without exceeding `owners` in total. A zone
+/// with fewer nodes than that (`sizes`) takes one replica per node.
 fn even_level(sizes: &[u64], owners: u64) -> u64 {
     let dealt = |level: u64| sizes.iter().map(|&size| size.min(level)).sum::<u64>();
     (1..=owners)
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn unconstrained_load_is_proportional_to_weight() {
+    fn within_one_zone_target_replica_counts_are_proportional_to_node_weights() {
         assert_eq!(
             loads(&ideal(&[(1, 0), (2, 0), (4, 0), (4, 0), (5, 0)], 16, 3)),
             [3.0, 6.0, 12.0, 12.0, 15.0]
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn zone_load_stays_within_its_bounds_regardless_of_weight() {
+    fn zones_keep_their_minimum_and_maximum_replica_counts_despite_extreme_node_weights() {
         assert_eq!(
             loads(&ideal(&[(1, 0), (9, 1), (9, 1), (18, 1)], 16, 2)),
             [16.0, 4.0, 4.0, 8.0]
@@ -323,7 +326,7 @@ mod tests {
     proptest! {
         /// No replica can move to a node with a lower load per weight, so Σ load²/weight is minimal.
         #[test]
-        fn ideal_loads_cover_all_replicas_respect_zone_bounds_and_are_optimal(
+        fn target_replica_counts_add_up_and_follow_node_weights_as_far_as_zones_allow(
             nodes in prop::collection::vec((0u32..11, 0usize..5), 1..20), replicas in 1u8..6,
         ) {
             const NEAR: f64 = 1e-6;

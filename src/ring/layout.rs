@@ -20,8 +20,8 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 /// The maximum replication factor. Dynamo typically used 3, and more than 5 brings no benefit.
 pub(crate) const MAX_REPLICAS: u8 = 16;
 
-/// The maximum number of members. It keeps the preference lists of 16,384 partitions within 131 MB. Dynamo's largest rings had a
-/// few hundred nodes.
+/// The maximum number of members. Each partition's preference list has an entry per member, so with 16,384 partitions this limits
+/// the lists to 131 MB. For comparison, Amazon Dynamo's largest clusters had a few hundred nodes.
 const MAX_MEMBERS: usize = 1000;
 
 /// First byte of an encoded layout.
@@ -464,8 +464,8 @@ impl Layout {
                 format!("{} owns {owned} partitions, not {:?}", node.id, node.share)
             })?;
             let even = Share::new(owned.into(), ideal.owners.into());
-            // With per-database replication factors, reordering owners moves data, so a stable order takes precedence over
-            // balance.
+            // Each node must coordinate an even share of its partitions. This is waived with per-database replication factors,
+            // because reordering the owners to balance coordinators would then move data.
             let fair = even.allows(coordinated) || !self.replicas.own().is_empty();
             ensure(fair, || {
                 format!(

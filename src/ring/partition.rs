@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_tile_the_slots_in_order() {
+    fn partitions_cover_every_hash_slot_exactly_once_in_ascending_order() {
         for partitions in all_counts() {
             let tiled: Vec<(u16, Partition)> = partitions
                 .iter()

@@ -64,8 +64,8 @@ pub fn plan(
     let ideal = Ideal::new(&members, partitions, replicas.most());
     let before = Before(previous.filter(|layout| layout.partitions() == partitions));
     let chosen = choose(&ideal, partitions, before);
-    // With per-database replication factors, the order of owners determines data placement. If only N changes, keep the order so
-    // that other databases do not move.
+    // A database with replication factor N is stored on the first N owners of each partition. If databases have their own factors
+    // and the members are unchanged, keep the owners' order, so that changing one factor moves no other database.
     let stays =
         !replicas.own().is_empty() && previous.is_some_and(|layout| layout.members == members);
     let owners = order(&ideal, partitions, chosen, before, stays);
@@ -282,8 +282,8 @@ impl Before<'_> {
         self.0.map_or(0, Layout::version)
     }
 
-    /// Returns whether `node` was an owner of `partition`. With per-database replication factors only the first `count` owners
-    /// qualify, because they hold the most data.
+    /// Returns whether `node` owned `partition` in the previous layout. If that layout has per-database replication factors, only
+    /// its first `count` owners are considered, since owners later in the list store fewer databases.
     fn owned(self, partition: Partition, node: NodeId, count: u64) -> bool {
         let owners = self.owners(partition);
         let alike = self
@@ -330,13 +330,13 @@ impl Dealer {
         self.net.vertex()
     }
 
-    /// Adds an edge of capacity `places` from the source to `at`.
+    /// Adds an edge from the flow network's source to the vertex `at`, with capacity `places` and no cost.
     fn supply(&mut self, at: Vertex, places: u64) {
         self.net.pipe(self.source, at, places, 0);
     }
 
-    /// Adds a unit edge that can assign `partition` to `node`. It costs 0 if the assignment is `kept` from the previous layout,
-    /// and otherwise 1.
+    /// Adds an edge of capacity 1 to the flow network; flow through it assigns `partition` to `node`. It costs 0 if the previous
+    /// layout has this assignment (`kept`) and otherwise 1, so the cheapest flow moves the fewest partitions.
     fn offer(&mut self, partition: Partition, at: Vertex, node: NodeId, drain: Vertex, kept: bool) {
         let pipe = self.net.pipe(at, drain, 1, u32::from(!kept));
         self.offers.push((partition, node, pipe));
@@ -370,8 +370,9 @@ impl Dealer {
         at
     }
 
-    /// Lets `share` units of flow reach the sink, of which `taken` already have other edges. The remaining whole units flow from
-    /// `at` directly; a fraction is rounded up to one unit, which flows through `remainder`.
+    /// Adds edges that limit a load to its fractional target `share`, rounded down or up. The edge from `at` to the sink carries
+    /// `share` rounded down, less the `taken` units that other edges carry. The edge to `remainder` carries the extra unit for
+    /// rounding up.
     fn rounded(&mut self, at: Vertex, share: Share, taken: u64, remainder: Vertex) {
         self.net.pipe(at, self.sink, share.floor() - taken, 0);
         self.net

@@ -28,7 +28,7 @@ pub struct Ring {
     lists: Vec<NodeId>,
     /// The replication factors by database number: the current ones and, during a change, the next ones.
     replicas: [Vec<u8>; 2],
-    /// For each partition, whether it already uses the next replication factors. Empty unless they are changing.
+    /// While replication factors are being changed: whether each partition has switched to the new ones. Otherwise empty.
     turned: Vec<bool>,
     /// The databases that override the replication factor in the current or the next layout.
     dbs_with_own_n: Vec<Db>,
@@ -122,8 +122,8 @@ impl Ring {
         self.first_of(region, self.owners(region.partition), false)
     }
 
-    /// Truncates `others`, the partition's second owner list during a layout change, to the region's replication factor in the
-    /// layout that this list comes from.
+    /// Returns a region's owners in the other layout of a layout change: the first N of `others`, where N is the region's
+    /// replication factor in that layout.
     pub(crate) fn others_of<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_of(region, others, true)
     }
@@ -238,8 +238,8 @@ impl Domains {
             (
                 (
                     at >= owners,
-                    // A leaving owner (weight 0) keeps its position, because a database with a smaller N uses a prefix of the
-                    // list.
+                    // Sort members of weight 0 last, but only among the stand-ins. Owners must keep their order, because a
+                    // database with a smaller N is owned by the first N nodes of the list.
                     at >= owners && !owning,
                     if at < owners { 0 } else { used[zone] },
                 ),

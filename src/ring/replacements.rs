@@ -16,8 +16,9 @@ impl Layout {
             .any(|owners| !owners.iter().take(least).any(|owner| is_left(*owner)))
     }
 
-    /// Returns this layout with new owners for regions that lost all of theirs: surviving members in stand-in order, then the
-    /// original owners. Returns `None` if no surviving node has non-zero weight.
+    /// Returns this layout with new owners for each partition in which a region has lost all its owners. Surviving members
+    /// (`is_left`) are chosen in preference list order; if they are too few, removed members fill the list. Returns `None` if no
+    /// survivor has non-zero weight.
     pub(crate) fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn replacements_are_assigned_only_to_regions_that_lost_all_owners() {
+    fn replacement_owners_are_assigned_only_to_regions_whose_owners_were_all_removed() {
         for (replicas, own) in [(1, None), (2, None), (3, None), (3, Some(1))] {
             let mut all = Replicas::from(replicas);
             all.set_own(Db(5), own);

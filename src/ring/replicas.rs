@@ -42,7 +42,8 @@ impl Replicas {
         self.all
     }
 
-    /// Returns the per-database replication factors. One may equal the default, and is kept when the default changes.
+    /// Returns the replication factors that were set for individual databases. They do not follow changes of the default, even if
+    /// they currently equal it.
     pub(crate) fn own(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_those_that_redis_publishes() {
+    fn hash_slots_of_sample_keys_match_the_values_documented_by_redis() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(slot("123456789"), 12739);
         assert_eq!(slot("foo"), 12182);

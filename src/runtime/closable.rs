@@ -194,7 +194,7 @@ mod tests {
     use std::ops::ControlFlow;
 
     #[test]
-    fn a_closed_store_fails_callers_that_still_hold_it() {
+    fn reads_and_syncs_return_an_error_after_the_store_is_closed() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
         store
             .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)

@@ -33,7 +33,8 @@ pub(crate) async fn join(
     introduction: &Introduction,
     me: &Member,
 ) -> Option<Welcome> {
-    // Report "no cluster" to peers only while this node looks for one to join, so that the report is never outdated.
+    // Answer peers' handshakes with "this node has no cluster" only until the search below ends. After that the answer could be
+    // false.
     let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
     let welcome = tokio::select! {
         biased;
@@ -165,7 +166,8 @@ pub(crate) async fn find_strangers(
 /// The search continues after the first response, since after an address change the members may have reconnected in separate
 /// groups.
 pub(crate) async fn search(introduction: &Introduction, node: &Node) -> bool {
-    // Use the whole `join` list: a name that resolved to this node at startup may also resolve to others.
+    // Search all names in the `join` setting, even one that resolved to this node at startup, because it may also resolve to
+    // other nodes.
     let join = introduction.policy.settings.config().join.clone();
     let names = node.members.addresses_to_search(&join);
     let searches = names.iter().map(|name| search_at(name, introduction, node));

@@ -35,8 +35,8 @@ impl<T> Default for Questions<T> {
 }
 
 impl<T: Send + 'static> Questions<T> {
-    /// Starts an operation and waits up to `time_limit`; `None` on timeout. A late result goes to
-    /// the next caller.
+    /// Runs the disk operation `question` on a blocking thread, and returns `None` if it exceeds `time_limit`. The next call then
+    /// waits for that same operation instead of starting its own, so a hung disk blocks only one thread.
     pub(crate) async fn ask(
         &mut self,
         time_limit: Duration,
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hung_disk_operation_is_not_repeated_and_its_late_result_is_returned() {
+    async fn no_new_disk_probe_starts_until_a_hung_one_has_returned_its_result() {
         let mut questions = Questions::default();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let hanging = move || {

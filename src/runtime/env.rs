@@ -14,9 +14,9 @@ use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
-/// How long a thread that gives up its tasks waits for another thread to take them over.
+/// How long a Tokio worker thread that is about to block waits for another thread to take over its tasks.
 const HANDOVER: Duration = Duration::from_millis(200);
-/// The number of attempts to move a thread's tasks to another thread.
+/// How many times a runtime worker that is about to do long work tries to move its async tasks to another thread.
 const HANDOVERS: u32 = 5;
 
 pub(crate) struct TokioEnv {
@@ -56,8 +56,8 @@ impl Env for TokioEnv {
         if !serves {
             return;
         }
-        // `block_in_place` moves this thread's tasks to another thread, but they may return if that one blocks too. The move is
-        // confirmed only if a task runs while this thread blocks outside `block_in_place`.
+        // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. So
+        // verify the move: block outside `block_in_place`, and retry unless a task still gets to run.
         for _ in 0..HANDOVERS {
             tokio::task::block_in_place(|| runs_a_task_within(HANDOVER));
             if runs_a_task_within(HANDOVER / 10) {

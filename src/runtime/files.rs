@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 /// The upper bound for descriptor numbers. Higher ones would only enlarge the kernel's descriptor table.
 const MOST_PLACES: u64 = 1 << 16;
 
-/// Moves a peer connection to a descriptor above those of clients, if one is free.
+/// Moves a peer connection to a high file descriptor, if one is free. If the process dies, Linux closes high descriptors first,
+/// so peers notice before clients do.
 pub(crate) fn place_last(stream: TcpStream) -> std::io::Result<TcpStream> {
     let places = getrlimit(Resource::Nofile)
         .current

@@ -46,7 +46,8 @@ impl OwnNode {
         let flags = [format!("--databases={}", public.node().options().databases)];
         let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::because)?);
         let server = Server::new(public.current().clone(), settings, Arc::default(), None);
-        // Creating a server applies its settings to the node, so restore those of the public server.
+        // `Server::new` has applied the import server's settings to the shared node. Reapply those of the server that clients
+        // use.
         public.switch_to(public.node());
         Ok(OwnNode {
             server,

@@ -42,7 +42,7 @@ pub(crate) struct ClusterClaim {
 pub(crate) struct Claims(Arc<SetOnce<ClusterClaim>>);
 
 impl Claims {
-    /// Records that another cluster claims this node. Only the first claim is kept.
+    /// Records that another cluster has contacted this node as one of its own members. Only the first such claim is kept.
     pub(crate) fn make(&self, claim: ClusterClaim) {
         let _ = self.0.set(claim);
     }
@@ -62,8 +62,8 @@ impl From<StartError> for Halt {
     }
 }
 
-/// Stops a node that another cluster claims as a member, and decides whether it can join that cluster. Writes stop before the
-/// check for data.
+/// Stops this node because another cluster lists it as a member, and decides whether it can join that cluster. The decision
+/// depends on whether the node holds data, so it is made only after writes have stopped.
 pub(crate) fn end_claimed(
     node: &Node,
     open: OpenStore,
@@ -75,13 +75,15 @@ pub(crate) fn end_claimed(
     Ok(judge(node, &*store, config, claim))
 }
 
-/// Decides whether a stopped node joins the cluster that claims it. A node that holds keys fails instead.
+/// Decides what this node does after it has stopped serving because another cluster claims it as a member. A node without keys
+/// joins that cluster; a node with keys records the conflict and exits with an error.
 fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
     let keys = super::count_keys(node.replica());
     if keys == 0 {
         return give_way(config, claim);
     }
-    // Persist the conflict, or a restarted node would serve clients until the other cluster contacts it.
+    // Store the address of the other cluster that claims this node. Otherwise, after a restart, this node would serve clients
+    // until that cluster contacted it again.
     let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
     if let Err(error) = store.write(vec![rival], Durability::Synced) {
         tracing::warn!(
@@ -95,7 +97,8 @@ fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -
     ))
 }
 
-/// Requests a restart to join the cluster that claims this node. The node must hold no client writes.
+/// Requests a restart in which this node discards its own cluster and joins the one in `claim`. The node must hold no client
+/// writes.
 pub(crate) fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
     tracing::warn!(
         "This node holds no data: it discards its own cluster, and joins {} ({})",
@@ -112,7 +115,8 @@ pub(crate) fn rival(store: &dyn Store) -> Result<Option<String>, StoreError> {
         .and_then(|raw| String::from_utf8(raw.to_vec()).ok()))
 }
 
-/// Returns the error for a node that holds data but is also a member of another cluster.
+/// Returns the startup error for a node that has founded its own cluster and stored data in it, while another cluster also lists
+/// it as a member.
 pub(crate) fn two_truths(
     config: &Config,
     ClusterClaim { at, clusters }: &ClusterClaim,

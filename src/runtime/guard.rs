@@ -101,7 +101,7 @@ mod tests {
     use crate::storage::{Change, MemoryStore, Space};
 
     #[test]
-    fn pending_commits_and_syncs_without_progress_count_as_a_stall() {
+    fn the_disk_counts_as_stalled_while_a_pending_commit_or_fsync_makes_no_progress() {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
         let mut disk = Disk::default();
         let second = Duration::from_secs(1);

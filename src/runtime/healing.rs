@@ -30,12 +30,15 @@ use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum wait before replacing a damaged store, so that a peer that is replacing its own has left the quorums first.
+/// The minimum wait before replacing a damaged store. It gives this node time to notice a peer that is also replacing its store,
+/// and therefore no longer counts in quorums.
 const NOTICE: Duration = Duration::from_secs(2);
-/// If damage still fails reads after this long, the conditions for replacing the store are relaxed ([`Node::check_replaceable`]).
+/// If reads still fail on a damaged store after this long, peers cannot be expected to sync from it. It may then be replaced
+/// under weaker conditions (see [`Node::check_replaceable`]).
 const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
 
-/// Set once the node has started. After that, a damaged store is replaced without repeating the startup.
+/// Whether the node has completed its startup. Before that, replacing a damaged store requires repeating the startup; afterwards
+/// it does not.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether startup failed on a damaged store and should be retried with an empty one.
@@ -165,13 +168,15 @@ fn is_short_of_space(node: &Node, dir: &Path) -> bool {
 
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     let replica = node.replica();
-    // If all peers were removed, the node ends its recovery without fetching data, so keep the damaged store.
+    // Delete the damaged store only once peers have refilled the new one. A node whose peers were all removed ends its recovery
+    // without fetching data, so the damaged store may be the only copy.
     if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_alone() {
         replica.committer().sync().map_err(io::Error::other)?;
         aside::remove(dir)?;
         tracing::info!("The store is refilled, and the damaged one is deleted");
     }
-    // An operator can delete the damaged store to accept that no intact replica is left.
+    // While the damaged store is kept, this node waits to be refilled from an intact replica. If none is left, an operator ends
+    // the wait by deleting the damaged store.
     replica.damage().set_refilling(aside::exists(dir)?);
     Ok(())
 }

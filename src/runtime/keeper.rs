@@ -169,7 +169,8 @@ impl Keeper {
         self.space_is_tight = needs.is_tight(space.free);
         let may_wait = self.intake_since.elapsed() < NOTICE && !needs.is_urgent(space.free);
         let next = match (self.intake, needs.intake(space.free, self.intake)) {
-            // Notify peers before refusing writes, so that their in-flight writes do not fail here.
+            // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
+            // refused.
             (Intake::All, Intake::Removals) => Intake::Leaving,
             (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
             (_, next) => next,
@@ -253,7 +254,7 @@ impl Keeper {
                 .probes
                 .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
                 .await;
-            // Enough free space to accept deletions suffices, since deletions free more.
+            // Consider the disk recovered once it has enough free space to accept deletions, since clients can then free more.
             let has_space = self.space().await.is_some_and(|Left { space, needs }| {
                 needs.intake(space.free, Intake::Nothing) != Intake::Nothing
             });
@@ -329,8 +330,9 @@ impl Keeper {
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
             });
         }
-        // A running compaction counts both as used and as required space. With eviction the disk stays nearly full, so every
-        // compaction would cause refused writes. Omit it from the required space; writers wait for space instead.
+        // A running compaction is counted twice: in the used disk space, and in the free space required to accept writes. Under
+        // an eviction policy the disk stays nearly full, so every compaction would cause writes to be refused. In that case omit
+        // it from the required space; writers wait for space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
         let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
             needs.without_merge()

@@ -53,7 +53,8 @@ const TAKEN_PER_MICRO: u64 = 4;
 /// read from the old connection.
 const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 
-/// If commits are at most this far apart, each outcome message waits this long to share a socket write with the next request.
+/// How long a message that reports a step's outcome may be delayed to share a socket write with the next request. It is delayed
+/// only if the previous outcome was sent less than this long ago.
 const COMPANY: Duration = Duration::from_millis(2);
 
 /// A mutually authenticated connection.
@@ -90,7 +91,8 @@ struct LinkState {
     has_batch: bool,
     /// Whether all buffered requests may be delayed briefly ([`COMPANY`]) to share a socket write with the next request.
     may_wait: bool,
-    /// When a commit outcome was last sent.
+    /// When a step's outcome was last sent on this link. An outcome may wait to share a socket write only if the previous one was
+    /// sent within [`COMPANY`].
     concluded: Option<Instant>,
     last_id: u64,
     /// The id of the last request handed to the socket.
@@ -161,7 +163,7 @@ impl Links {
                 let _ = attempt.wait_for(|tried| *tried).await;
             }
         };
-        // Each attempt has its own timeout; this one is only a safeguard.
+        // Each connection attempt has its own timeout, so this overall timeout is only a safeguard.
         let _ = timeout(FIRST_ATTEMPTS_TIMEOUT, tried).await;
     }
 
@@ -546,8 +548,8 @@ pub(super) fn invalid(error: crate::base::codec::DecodeError) -> std::io::Error 
 mod tests {
     use super::*;
 
-    /// A cluster client may detect a peer's failure before this node does. A forwarded command that was never sent must then be
-    /// safe to retry.
+    /// A client may send this node a command for a failed peer before this node notices the failure. If the forwarded request
+    /// never left the send buffer, it must fail with `NotSent`, so that it can safely be retried.
     #[tokio::test]
     async fn link_failure_reports_buffered_requests_as_not_sent() {
         let link = Link::default();

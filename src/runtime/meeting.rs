@@ -59,7 +59,7 @@ pub(crate) struct Introduction {
     pub(crate) name: String,
     /// The TLS and secret settings for peer links.
     pub(crate) policy: LinkPolicy,
-    /// Records whether another cluster claims this node as a member.
+    /// Set when another cluster contacts this node as one of its own members, which makes this node stop.
     pub(crate) claims: Claims,
     /// Where failed handshakes are recorded for `status`.
     pub(crate) failures: Arc<LinkFailures>,
@@ -213,7 +213,8 @@ pub(crate) async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Wel
     };
     match greet(stream, greeting).await {
         Err(error) if NoCluster::sender(&error).is_some() => Err(error),
-        // In TLS 1.3, a rejected client certificate shows only after the TLS handshake. Fall back to plaintext.
+        // TLS is optional here, so retry in plaintext. The error may mean that the peer rejected this node's certificate, which
+        // TLS 1.3 reports only after the handshake.
         Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
         welcome => welcome,
     }

@@ -139,7 +139,7 @@ fn attempt(
         .build()
         .map_err(StartError::because)?;
     let ended = runtime.block_on(serve(settings, renames, stop, importer));
-    // The Tokio runtime's remaining tasks need not finish.
+    // The node has stopped, so shut down the Tokio runtime without running its remaining tasks to completion.
     if healing::is_start_repeated(&config) {
         // Wait for the ports to be released before the next start attempt.
         runtime.shutdown_timeout(COMMITTER_STOP_TIMEOUT);
@@ -244,7 +244,8 @@ async fn serve(
         () = stop.notified() => return Ok(end(&node, open)?),
         why = node.members.dismissed() => return Ok(end_dismissed(&node, open, why)?),
         claim = introduction.claimed(&current) => return Err(match load {
-            // The store can be discarded: all its keys came from the Redis file, which is kept.
+            // Discarding the store to join the other cluster loses nothing: all its keys were imported from a Redis file that
+            // still exists.
             Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
             None => end_claimed(&node, open, &config, claim)?,
         }),
@@ -296,8 +297,8 @@ async fn serve(
         Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_store(), why)?,
         Some(Ended::Lost(error)) => return Err(error.into()),
     }
-    // Release the ports before clients disconnect, since a client may then restart the node. The timeout uses a blocking thread,
-    // as a script may block Tokio's timers.
+    // Close the listening ports before the client connections: a client may restart the node as soon as it is disconnected, and
+    // the ports must then be free. The timeout uses a blocking thread, as a script may block Tokio's timers.
     tokio::select! {
         biased;
         () = listeners.close() => {}
@@ -325,7 +326,7 @@ async fn discover_peers(
     }
     node.gossip.ping_all().await;
     let known = node.liveness.wait_until(|| node.liveness.is_known_to_all());
-    // A peer that cannot reach this node will not be waited for.
+    // Continue after the timeout, so that a peer that cannot reach this node does not block startup.
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
@@ -503,7 +504,8 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
     };
     Ok(Member {
         id,
-        // The start time orders this node's membership records. Nothing else depends on it increasing.
+        // Use the start time as the incarnation, so that this run's membership record supersedes those of earlier runs. Nothing
+        // else relies on the wall clock advancing between runs.
         incarnation: wall_ms(),
         name: config.node_name.clone(),
         host: sockets::announced_host(config),
@@ -672,7 +674,8 @@ async fn check_alone(
     Err(Halt::Failed(founding::two_truths(config, &claim, "data")))
 }
 
-/// Takes over the id of the member with this node's name, if the cluster admitted this empty node in its place.
+/// If the cluster admitted this empty node as the replacement for a member of the same name, stores that member's id and returns
+/// `me` with that id. Otherwise returns `me` unchanged.
 fn adopt(store: &dyn Store, membership: &Membership, me: Member) -> Result<Member, StartError> {
     match membership.named(&me.name) {
         Some(former) if !membership.members.contains_key(&me.id) => {

@@ -62,7 +62,7 @@ mod tests {
     use crate::peer::frame::take_frame;
 
     #[test]
-    fn urgent_frame_skips_the_queue_only_when_there_is_a_backlog() {
+    fn urgent_frame_is_sent_first_only_if_the_queued_frames_exceed_one_batch() {
         let order = |size: usize| {
             let (mut outbox, mut wire) = (Outbox::default(), BytesMut::new());
             (1..=4).for_each(|id| outbox.push(id, id == 3, |out| out.put_bytes(0, size)));

@@ -192,7 +192,8 @@ async fn serve(
         loop {
             while let Some(frame) = take_frame(&mut input).map_err(invalid)? {
                 let request = Request::read(frame.body).map_err(invalid)?;
-                // Get the node per request instead of holding it, since its store may have to be closed.
+                // Look up the current `Node` for each request. A reference held for the whole connection would keep a failed
+                // store from being closed and reopened.
                 let node = current.get();
                 node.replica().keep_up().await;
                 answers.keep_up().await;

@@ -65,7 +65,8 @@ impl LinkPolicy {
         (link.tls || self.encryption() == Requirement::No) && link.secret == self.secret()
     }
 
-    /// Resolves with an error once the settings have disallowed `link` for the grace period.
+    /// Waits until the TLS or cluster secret settings have disallowed the peer connection `link` for [`OUTDATED_LINK_GRACE`].
+    /// Returns the error with which to close it.
     pub(crate) async fn revokes(&self, link: &Protection) -> io::Error {
         let counts = || {
             (link.tls || self.encryption() != Requirement::Yes)

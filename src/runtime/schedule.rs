@@ -13,8 +13,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// How long `DYNAMO.BACKUP` keeps showing the previous result before a scheduled backup starts, for clients that poll it.
 const STATUS_STAYS_MS: u64 = 1000;
 const RETRY_SECONDS: u64 = 60;
-/// The maximum delay of a scheduled backup. A restore merges all nodes' files, including deletions, so one late file would remove
-/// the keys that were deleted meanwhile.
+/// How late a node may still start a scheduled backup. A restore merges all nodes' files, including their deletions, so one late
+/// file would remove keys that existed at the scheduled time but were deleted afterwards.
 const LATEST_SECONDS: u64 = 300;
 
 /// Starts each scheduled backup when it is due.
@@ -51,7 +51,8 @@ pub(super) async fn run(server: Arc<Server>) {
 struct Attempts {
     /// Backups due up to this time have been attempted, or were due before the schedule took effect.
     handled: u64,
-    /// When the latest attempt began.
+    /// When the latest attempt at a scheduled backup began, in seconds. A failed backup is retried no sooner than `RETRY_SECONDS`
+    /// later.
     latest: Option<u64>,
 }
 
@@ -66,7 +67,8 @@ impl Attempts {
     /// Returns whether to start or retry the backup scheduled for `due`.
     fn begin(&mut self, due: u64, now: u64, failed: bool) -> bool {
         if self.handled > now + LATEST_SECONDS {
-            // The clock was far ahead and has been corrected.
+            // The last backup's time is far in the future, so the clock was set back. Restart the schedule from now, or no backup
+            // would run until that time.
             *self = Attempts::since(now);
         }
         let retry = failed
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scheduled_backup_begins_once_and_is_retried_for_five_minutes() {
+    fn a_backup_runs_once_per_scheduled_time_and_a_failed_one_is_retried_for_five_minutes() {
         assert_eq!(hourly(10, 10..8000, false), [3600, 7200]);
         assert_eq!(
             hourly(10, 10..7000, true),

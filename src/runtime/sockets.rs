@@ -171,7 +171,7 @@ fn bind_one(host: &str, port: u16, backlog: u32) -> std::io::Result<TcpListener>
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if addr.is_ipv6() {
-        // The IPv4 addresses have sockets of their own.
+        // Accept only IPv6, so that this socket does not conflict with the IPv4 listener on the same port.
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;

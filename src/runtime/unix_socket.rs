@@ -55,8 +55,8 @@ fn new_socket() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Returns whether `path` is a stale socket. Unlike Redis, the node keeps a live one, which during a migration may belong to the
-/// source server.
+/// Returns whether `path` is a socket file on which no process listens, so that it may be replaced. Unlike Redis, the node never
+/// replaces a socket in use: during a migration it may belong to the source server.
 fn is_left_over(path: &Path, address: &SockAddr) -> io::Result<bool> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;

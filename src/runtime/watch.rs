@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::replica::Intake;
 use crate::storage::StoreUsage;
 
-/// The most that one check adds to the stall time, so that a suspended process is not considered hung.
+/// The watchdog counts at most this much stall time between two checks, so that a process that was suspended is not considered
+/// hung.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(1);
 
 /// Measures how long a progress counter has been stuck behind its target.
@@ -39,7 +40,8 @@ impl Watchdog {
     }
 }
 
-/// The default of `disk-free-min`. With this value, the reserve is capped at an eighth of the disk.
+/// The default of `disk-free-min`, in bytes. If the setting has this value and an eighth of the disk is smaller, that eighth is
+/// used instead.
 const USUAL_LEAST: u64 = 64 << 20;
 
 /// The free disk space that is required, by purpose.
@@ -114,7 +116,8 @@ impl DiskNeeds {
         self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
     }
 
-    /// Returns whether half of the reserved disk space is used, so writes must stop before peers are notified.
+    /// Returns whether half of the disk space reserve is used up. Writes are then refused at once, without the usual delay that
+    /// lets peers take over.
     pub(crate) fn is_urgent(&self, free: u64) -> bool {
         free < self.all().saturating_sub(self.least / 2)
     }
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn process_suspension_adds_at_most_one_second_of_stall_time() {
+    fn the_watchdog_counts_a_long_process_suspension_as_only_a_one_second_stall() {
         let mut dog = Watchdog::default();
         dog.check(ms(0), 5, 3);
         assert_eq!(dog.check(ms(600_000), 5, 3), MAX_CHECK_GAP);

@@ -137,7 +137,7 @@ mod tests {
         let (mut reader, mut writer) = tokio::io::split(client);
         let send = async {
             for part in parts {
-                // A request that is refused early is not read to the end.
+                // Ignore write errors: the server may refuse the request and close the connection before reading all of it.
                 let _ = writer.write_all(part.as_bytes()).await;
             }
             let _ = writer.shutdown().await;

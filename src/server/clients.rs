@@ -16,7 +16,8 @@ use crate::commands::{Session, Spec};
 use crate::config::{Config, OutputLimit};
 use crate::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
 
-/// With less `maxmemory` per client than this (eight times a busy client's buffers), connections use smaller buffers.
+/// Connections use smaller buffers when `maxmemory` divided by the number of clients is below this size, which is eight times a
+/// busy client's buffers.
 const CROWDED_BYTES: usize = 512 << 10;
 /// This many clients are admitted even without free memory, so that an operator can connect.
 const ALWAYS_ADMITTED: usize = 128;
@@ -29,7 +30,8 @@ pub(crate) struct Clients {
     last: AtomicU64,
     /// Limits the number of concurrent large batches under `maxmemory`.
     large_batches: Turnstile,
-    /// Limits the number of concurrent small batches when there are too many clients for `maxmemory`.
+    /// Limits how many connections process small batches of requests at once, when `maxmemory` is too low to serve all clients
+    /// together.
     crowd: Turnstile,
     /// Counts the bytes of pending requests and unread replies, for connections with large buffers.
     buffers: Arc<Budget>,
@@ -88,7 +90,8 @@ impl Unread {
             self.over_since = None;
             return over(limit.hard);
         }
-        // Exceeding the soft limit first only starts the timer, even if the allowed time is zero: the client may be reading.
+        // The first check that finds the output above the soft limit only starts the timer, even if the allowed time is zero,
+        // because the client may still be reading its replies.
         let since = self
             .over_since
             .replace(self.over_since.unwrap_or_else(Instant::now));
@@ -114,7 +117,8 @@ impl Clients {
         &self.buffers
     }
 
-    /// Runs a batch of requests under the concurrency limit for its size.
+    /// Runs a client's batch of requests, `bytes` in size, once the concurrency limit admits it. Large and small batches have
+    /// separate limits.
     pub(crate) async fn throttle<T>(&self, bytes: usize, batch: impl Future<Output = T>) -> T {
         if bytes >= STEP {
             self.large_batches.pass_bytes(bytes, batch).await

@@ -172,7 +172,8 @@ impl Server {
             client: client.clone(),
             server: self.clone(),
         });
-        // The task's future is most of an idle client's memory, so it holds one copy of the state and boxes rare paths.
+        // Keep this future small, since it is most of an idle client's memory: capture the connection's state only once, and box
+        // the futures of rarely used code.
         async move {
             Box::pin(self.await_startup()).await;
             let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
@@ -237,7 +238,8 @@ impl Connection {
                 Err(end) => Err(end),
             };
             self.publish();
-            // Recheck the ACL user: a concurrent ACL change may have seen this session's state from before the batch.
+            // Reload the session's ACL user. A concurrent ACL change may have missed this connection, because a login during the
+            // batch was not visible to it until now.
             self.refresh();
             match ended.and(if self.session.closing {
                 Err(End::AfterReply)
@@ -431,7 +433,8 @@ impl Connection {
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
         self.is_alone = node.coordinator.view().load().is_alone();
-        // Without peers, commands rarely wait, so skip hashing the keys that would let pipelined commands overlap.
+        // Hash the command's keys, so that pipelined commands on other keys can start while it waits for peers. A single node
+        // skips this, because its commands rarely wait.
         let keys = spec
             .filter(|_| !self.is_alone)
             .and_then(|spec| touched(spec, &args));

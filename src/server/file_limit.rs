@@ -5,7 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The file descriptors requested for the store and peers, in addition to those of clients.
 const OWN: u64 = 4096;
-/// The descriptors withheld from clients when the limit is too low. The store keeps up to 900 files open.
+/// The file descriptors kept for the store and peers when the open-file limit is too low for all clients. The store alone keeps
+/// up to 900 files open.
 const LEAST_OWN: u64 = 1536;
 
 /// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.

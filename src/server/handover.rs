@@ -34,7 +34,8 @@ pub(crate) struct Handover {
     current: CurrentNode,
     settings: Arc<Settings>,
     clients: Arc<Clients>,
-    /// The sequence number of the `MOVING` notification. It is a timestamp, because clients ignore numbers that they have seen.
+    /// The sequence number of the last `MOVING` notification. Clients ignore a number that they have already seen, so it is a
+    /// timestamp, which does not repeat after a restart.
     last_notice: AtomicU64,
     /// Set by `SHUTDOWN NOW`.
     hurried: AtomicBool,
@@ -153,7 +154,8 @@ impl Handover {
         let state = client.state.lock();
         let goes = match state.session.mode {
             ClientMode::Standalone => self.successor(&state.session).is_some(),
-            // redis-py reads only after it sends a command, so it may never receive the notification.
+            // Do not wait for redis-py to leave: it reads only after sending a command, so an idle connection never sees the
+            // notification.
             ClientMode::Cluster => self.answers_for_no_slot() && !is_redis_py(&state.session),
         };
         if state.session.notices == Notices::Off || !goes {
@@ -181,7 +183,8 @@ impl Handover {
             .map(|own| own.port);
         let others = view.nodes.values().filter_map(|standing| {
             let member = standing.member.for_client(client.tls)?;
-            // redis-py changes only the host and keeps the port, so on a single machine it would reconnect to this node.
+            // Send redis-py only to a node with the same port as this one. It ignores the port in the notification, so on a
+            // single machine it would reconnect to this node.
             let finds = Some(member.port) == port || !is_redis_py(client);
             address_for(client, &member)
                 .filter(|_| member.id != view.me && standing.live && standing.health.ready && finds)
@@ -193,7 +196,8 @@ impl Handover {
     }
 }
 
-/// Returns false for subscribers, monitors and blocked clients, which stay until the node stops.
+/// Returns whether a client can be expected to move to another node before this one shuts down. Subscribers, monitors and blocked
+/// clients cannot: they stay connected until the end.
 fn may_move(state: &ClientState) -> bool {
     !state.session.receives_pushes() && state.unblock.is_none()
 }
@@ -222,7 +226,7 @@ mod tests {
     use crate::server::testing::server_among;
 
     #[test]
-    fn addresses_are_formatted_for_each_client_library() {
+    fn redirect_addresses_use_the_ipv6_notation_of_the_client_library_or_are_omitted() {
         let server = server_among(1, "").0;
         let node = server.node();
         let mut member = node.membership().members.get(&node.me).unwrap().clone();

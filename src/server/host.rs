@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn shutdown_is_signalled_and_cannot_be_aborted() {
+    fn a_shutdown_request_notifies_the_server_and_cannot_be_aborted_afterwards() {
         let server = server();
         server.shutdown(false);
         assert!(at_once(server.shutdown.notified()).is_some());

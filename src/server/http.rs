@@ -157,7 +157,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
         #[test]
-        fn further_bytes_never_change_a_final_parse_result(bytes: Vec<u8>, cut: prop::sample::Index) {
+        fn appending_bytes_to_a_complete_or_invalid_http_request_does_not_change_its_parse(bytes: Vec<u8>, cut: prop::sample::Index) {
             let cut = cut.index(bytes.len() + 1);
             match parse(&bytes[..cut]) {
                 Parsed::Partial => {}

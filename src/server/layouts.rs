@@ -172,7 +172,8 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         Some(_) if change.is_none() => members.latest(),
         _ => members.planned(&subjects).into(),
     };
-    // A hypothetical change would start after the change in progress has finished.
+    // When previewing the edit in `change`, count data moves from the target of any layout change in progress, since the edit
+    // could start only after that one ends.
     let settled = if change.is_some() {
         members.latest()
     } else {

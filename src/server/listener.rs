@@ -75,7 +75,7 @@ struct Newcomer {
     peer: Option<SocketAddr>,
     /// The deadline until which this connection may wait for admission when `maxclients` is reached.
     until: Instant,
-    /// The permit to wait when `maxclients` is reached.
+    /// This connection's place among the limited number that may wait for admission when `maxclients` is reached.
     place: Option<SemaphorePermit<'static>>,
 }
 
@@ -111,7 +111,8 @@ impl Server {
         }
     }
 
-    /// Dequeues the first client, unless the server is full and the client may still wait.
+    /// Returns the oldest new connection, to be admitted or rejected now. Returns `None` while `maxclients` is reached and the
+    /// connection may still wait for another client to leave.
     fn next_in(&self, line: &mut VecDeque<Newcomer>) -> Option<Newcomer> {
         let may_wait = line.back()?.place.is_some() && Instant::now() < line.front()?.until;
         if may_wait && self.is_full() {
@@ -150,7 +151,8 @@ impl Server {
             return self.reject(stream, tls, LOADING);
         }
         if peer.is_some_and(|peer| self.is_protected_from(peer)) {
-            // A starting node may still receive a password from its peers, so it replies `LOADING`.
+            // During startup, reply `LOADING` instead of the protected mode error: the node may still learn a password from its
+            // peers, which would lift protected mode.
             return self.reject(stream, tls, if is_early { LOADING } else { PROTECTED });
         }
         let laddr = if let Ok(socket) = stream.socket() {

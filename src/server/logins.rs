@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn failed_logins_delay_only_that_host_and_user_and_expire() {
+    async fn failed_logins_temporarily_delay_further_logins_of_only_the_same_host_and_user() {
         let logins = LoginLimits::new();
         let delays: Vec<_> = (0..100)
             .map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true))
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn oldest_excess_unauthenticated_clients_expire_after_a_grace_period() {
+    async fn over_the_unauthenticated_client_limit_the_oldest_are_dropped_after_a_grace_period() {
         let logins = LoginLimits::new();
         let timeout = Some(Duration::from_secs(60));
         (1..=5).for_each(|id| logins.set_pending(id, true));

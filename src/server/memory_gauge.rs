@@ -15,7 +15,8 @@ pub(super) const GAUGE: MemoryGauge = MemoryGauge {
     taken_by_thread,
 };
 
-/// The assumed peak allocation rate, in bytes per µs. A memory reading is cached until half of the free memory could be gone.
+/// The assumed peak allocation rate, in bytes per µs. A measurement of resident memory is reused for as long as allocating half
+/// of the free memory would take at this rate.
 const GROWTH: u64 = 4_096;
 /// The minimum and maximum time for which a measurement is cached, in microseconds. Measuring takes about 10 µs.
 const HOLDS: (u64, u64) = (500, 20_000);

@@ -82,7 +82,8 @@ pub(super) fn nodes(node: &Node) -> Reply {
     }))
 }
 
-/// Returns the `DYNAMO.NODES` fields that a node knows only about itself. They are nil for peers.
+/// Returns the `DYNAMO.NODES` fields that nodes do not share with each other. Their values are nil unless the entry describes
+/// this node (`myself`).
 fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let own = |reply: Reply| if myself { reply } else { Reply::Nil };
     let own_bool = |yes: bool| own(Reply::Bool(yes));

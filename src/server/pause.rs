@@ -79,7 +79,7 @@ mod tests {
     use crate::commands::core::host::PauseScope;
 
     #[tokio::test(start_paused = true)]
-    async fn lifting_a_pause_wakes_clients_without_a_timer() {
+    async fn ending_a_client_pause_wakes_waiting_clients_immediately() {
         let gate = PauseGate::default();
         gate.set(Some(Pause {
             until_ms: u64::MAX,

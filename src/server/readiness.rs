@@ -89,7 +89,8 @@ impl Server {
         })))
     }
 
-    /// Checks that a rolling restart may stop the next node. Peers' health is checked only if no further failure is tolerated.
+    /// Checks that a rolling restart may stop the next node: this node must be serving and caught up. If the cluster cannot
+    /// tolerate another node failure, the live peers must be healthy too.
     fn check_restarted(&self, node: &Node, available: Availability) -> Result<(), Unready> {
         self.check_serving(node, available)?;
         check_store(node)?;

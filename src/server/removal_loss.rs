@@ -15,8 +15,8 @@ pub(super) struct RemovalLoss {
     pub(super) down: Vec<String>,
 }
 
-/// Returns the possible data loss in going from the members of `view` to those of `after`; `None` if no member is removed.
-/// Members that were removed earlier count too, until their partitions have other owners.
+/// Returns which data may be lost if the membership changes from that of `view` to `after`; `None` if this removes no member.
+/// Copies on members that were removed earlier also count as lost, until their partitions have new owners.
 pub(super) fn removal_loss(
     node: &Node,
     view: &ClusterView,
@@ -26,7 +26,8 @@ pub(super) fn removal_loss(
     if !view.nodes.keys().any(is_removed) {
         return None;
     }
-    // An owner that has lost its disk has no copy either: it may be recovering from the members that are removed.
+    // Besides the removed members, count owners that are still recovering from data loss: their only source may be a member that
+    // is being removed.
     let has_no_copy = |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts(**id);
 
     let mut loss = RemovalLoss::default();

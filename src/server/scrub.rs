@@ -54,7 +54,7 @@ impl State {
     }
 }
 
-/// The state of scrubs. It outlives a store that is replaced.
+/// The state of scrubs, which read the store's files to find corruption. It is kept when a damaged store is replaced.
 pub(crate) struct Scrubs {
     current: CurrentNode,
     settings: Arc<Settings>,
@@ -149,7 +149,8 @@ impl Scrubs {
         flush_wal(node).await;
         self.check_files(node).await?;
         if node.replica().damage().first_file().is_some() {
-            // A table file is damaged. Skip the large values: finding them needs the tables, and a new store replaces both.
+            // A table file is damaged, so end the scrub. Large values cannot be located without the tables, and the repair
+            // replaces the whole store, including those values.
             return Ok(());
         }
         for region in node.replica().regions().collect::<Vec<_>>() {
@@ -182,7 +183,7 @@ impl Scrubs {
             let stepped = blocking(env, move || (check.next(), check)).await;
             let (step, rest) = stepped.ok_or(Fault::Stopped)?;
             check = rest;
-            // Stop if the store has failed, because its files may be getting moved.
+            // Stop the scrub if the store has failed: recovery may move the files that remain to be checked.
             node.replica().intake().check_sound()?;
             match step {
                 Some(Ok(bytes)) => node.coordinator.value_scrubber().note_scrubbed(bytes).await,

@@ -103,7 +103,8 @@ impl Sentinel {
     /// Notifies subscribers whenever the master changes, for as long as the process runs.
     pub(crate) async fn watch_master(self: Arc<Self>) {
         let mut named = [(false, None::<Member>), (true, None)];
-        // A strong reference to the cluster view would block layout changes.
+        // Remember the last view by a weak reference, because a layout change waits until all strong references to older views
+        // are dropped.
         let mut seen = std::sync::Weak::new();
         loop {
             let view = self.current.get().coordinator.view().load_full();

@@ -23,7 +23,8 @@ use crate::resp::Reply;
 
 /// The number of recent slot maps that are kept. A client with an older map gets a `MOVED` instead of a notification.
 const KEPT: usize = 16;
-/// Nodes that see the same slot change within one window of this length give its notification the same sequence number.
+/// Nodes that see the same slot change within one window of this length give its notification the same sequence number, so that
+/// clients can discard duplicates.
 const SAME_MS: u64 = 10_000;
 /// How often the slot watcher checks whether the `Node` was replaced after a store failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,7 +69,7 @@ impl Slots {
         Some((known.clone(), kept.back()?.clone()))
     }
 
-    /// Wakes the clients that asked for notices whenever slots move.
+    /// Watches the slot map. When it changes, wakes the cluster-mode clients that have enabled maintenance notifications.
     pub(crate) async fn watch_slots(self: Arc<Self>) {
         loop {
             let moved = self.current.get().coordinator.slots_moved().clone();
@@ -100,11 +101,11 @@ impl Slots {
     }
 }
 
-/// Returns a notification's sequence number. Clients are notified by every node and deduplicate by number, so all nodes derive
-/// the same number, and a new one if the change recurs later.
+/// Derives the sequence number of a slot migration notification from `hash` and the time, rounded to `SAME_MS`. Clients ignore
+/// repeated numbers, so they act once on a change that every node announces, but act again if it recurs later.
 fn number(hash: u64, now_ms: u64) -> i64 {
     let text = [hash.to_be_bytes(), (now_ms / SAME_MS).to_be_bytes()].concat();
-    // 53 bits, which every client language can represent exactly.
+    // Keep only 53 bits of the hash, so that clients in every language can represent the number exactly.
     (xxh3_64(&text) >> 11) as i64
 }
 
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notification_numbers_depend_on_the_slot_map_and_time_window() {
+    fn slot_migration_notices_share_an_id_only_for_the_same_slot_map_at_about_the_same_time() {
         assert_eq!(number(7, 20_000), number(7, 20_900));
         assert_ne!(number(7, 20_000), number(8, 20_000));
         assert_ne!(number(7, 20_000), number(7, 50_000));

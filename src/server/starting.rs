@@ -46,7 +46,8 @@ impl Server {
         session: &Session,
         call: &Call,
     ) -> Result<(), CommandError> {
-        // `AUTH password` would report that no password is set, although one may still be loaded.
+        // Also reply `LOADING` to `AUTH password` while no password is known. Its usual error, that no password is set, could be
+        // wrong, because startup may still load one.
         let is_misled = || {
             call.spec.has(Mark::Authenticates)
                 && call.args.len() == 2

@@ -174,7 +174,8 @@ impl Accounts {
         context: CallSite,
     ) {
         metrics::ACCESS_DENIED.increment(denial.reason.word());
-        // A script's client may be connected to another node.
+        // The denied command may come from a script whose client is connected to another node. Use the local client with this id
+        // only if its address matches too; otherwise describe the client from the session.
         let known = self
             .clients
             .get(session.id)
@@ -309,7 +310,8 @@ impl Accounts {
             .map_err(damaged)?;
         let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
-            // A user does not count as edited if it only lost channel access because `acl-pubsub-default` is unset.
+            // A user edited in the configuration overwrites the cluster's copy. Do not count it as an edit if the same rules
+            // merely grant no channels now because `acl-pubsub-default` is unset.
             let as_before = self.settings.user_with_all_channels(name);
             let as_before = as_before.filter(|user| noted.get(name) == Some(&digest(user)));
             noted.insert(name.clone(), digest(as_before.unwrap_or(user)));
@@ -352,7 +354,8 @@ impl Accounts {
                 "This node had a requirepass at an earlier start and has none now: its clients need no password"
             );
         }
-        // Keep the digests of users absent from the files, or their return would count as an edit and revert later ACL changes.
+        // Keep the digests of users that the configuration no longer declares. Otherwise declaring such a user again would count
+        // as an edit, and undo the `ACL` commands run since.
         self.note(DECLARED, write_digests(&noted));
         if password.is_some() || password_before.is_none() {
             self.note_declared_password();

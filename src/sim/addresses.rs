@@ -212,7 +212,7 @@ impl Dialler {
         let (answer, answered) = oneshot::channel();
         let (members, member) = (acceptor.members.clone(), self.node.member()?);
         env.spawn(Box::pin(async move {
-            // The dialling node may have timed out.
+            // Ignore a failed send: the dialling node may have timed out and dropped the receiver.
             let _ = answer.send(members.admit(member, false).await);
         }));
         let reception = timeout(DIAL_TIMEOUT, answered).await.ok()?.ok()?.ok()?;

@@ -40,8 +40,9 @@ impl Source {
         }
     }
 
-    /// Tries to lose acknowledged writes: isolates some owners while at most a write quorum of others takes writes. Then isolates
-    /// the up-to-date owners, except one, which crashes, may lose data, and rejoins the stale owners.
+    /// Injects a fault sequence designed to expose lost writes. First, some owners are isolated while at most W others accept
+    /// writes. Then one up-to-date owner crashes, may lose data, and rejoins the stale owners, while the other up-to-date owners
+    /// are isolated.
     async fn relay(&mut self, mut owners: Vec<usize>) {
         let write = self.world.config.write_quorum();
         let enough = self.rng.chance(0.7);
@@ -91,7 +92,8 @@ impl Source {
             db: Db(u8::from(self.rng.chance(0.3))),
             partition,
         };
-        // The first owner coordinates, so it must be in the group that keeps receiving writes.
+        // Split the owners into those that keep receiving writes and those that will miss them (`ignorant`). The first owner
+        // coordinates, so it must be among the former.
         let mut owners = self.world.owners_of(region);
         let (_, _, write) = self.world.config.quorums_of(region.db);
         let ignorant = owners.split_off(
@@ -112,7 +114,8 @@ impl Source {
         self.pause(200, 1_200).await;
         let former = self.seen_by(&strangers, region);
         for _ in 0..3 {
-            // Try several times, since the randomly chosen node may be down or refuse.
+            // Request the layout change several times, because each request goes to a random node, which may be down or refuse
+            // it.
             self.take_from(leaver, region.db);
             self.pause(5, 50).await;
         }
@@ -167,8 +170,8 @@ impl Source {
         ways.get(at).copied().unwrap_or(Crash::Kill)
     }
 
-    /// Provokes two coordinators: cuts the link between the first owner and another, and divides the non-owners between the two
-    /// sides. The remaining owners reach both sides, and restart meanwhile.
+    /// Tries to make two nodes coordinate one partition at once: cuts the link between the first owner and another, and divides
+    /// the non-owners between the two sides. The remaining owners reach both sides, and restart meanwhile.
     async fn bridge(&mut self, mut owners: Vec<usize>) {
         if owners.len() < 2 {
             return;

@@ -125,7 +125,8 @@ pub fn given_back(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that all nodes agree on each partition's coordinator, and that it holds its own term.
+/// Checks that all nodes agree on each partition's coordinator, and that the coordinator has been granted a term for the
+/// partition.
 pub(crate) fn agree(world: &World) -> Result<(), String> {
     let nodes: Vec<Arc<Node>> = (0..world.len())
         .filter_map(|at| world.node(at))
@@ -152,7 +153,8 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
                 node.me
             ));
         }
-        // Skip a partition without a term: the node that created the cluster coordinates without one until a node claims one.
+        // Skip a partition for which no term was ever claimed. Until the first claim, the cluster's founding node coordinates
+        // without a term.
         if nodes
             .iter()
             .all(|node| node.replica().terms().latest(partition) == Term::NONE)

@@ -364,7 +364,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
 /// Asserts that the reply text and the outcome field agree, since clients and 0.2.0 nodes retry based on the text and other nodes
 /// on the field. These clients run no scripts, whose error texts are arbitrary.
 fn check_agreement(field: CommandOutcome, reply: &Reply) {
-    // Treat these outcomes as equal: a command may succeed and then run out of memory for its reply.
+    // Treat success, rejection and out-of-memory as one outcome: a command may succeed and then lack the memory for its reply.
     let steering = |outcome| match outcome {
         CommandOutcome::Done | CommandOutcome::NotDone(Obstacle::Rejected | Obstacle::NoMemory) => {
             None

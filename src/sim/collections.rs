@@ -190,7 +190,8 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
     }
 }
 
-/// Returns the values of all stream entries that share one id.
+/// Returns the first field's value from each sibling of a stream entry. Concurrent `XADD`s that choose the same id create
+/// siblings.
 fn values_of(entry: &Element) -> Vec<Bytes> {
     let values = Visible::of(entry.cell.versions(), 0)
         .into_iter()

@@ -100,7 +100,7 @@ pub struct Faults {
     pub pauses: usize,
     /// Raises the maximum duration of a network partition or pause above the default of a few seconds.
     pub longest: Duration,
-    /// The number of concurrent injectors of targeted fault sequences.
+    /// The number of concurrent tasks that inject worst-case fault sequences into the owners of one partition.
     pub ambushes: usize,
     /// Upper bounds on message loss, duplication, reordering and delay.
     pub weather: Weather,
@@ -244,7 +244,8 @@ impl SimConfig {
         }
     }
 
-    /// Returns whether the given quorums agree with those of database 0 on both R + W > N and W > N/2.
+    /// Returns whether a second database's quorums give the same guarantees as those of database 0: each of R + W > N and W > N/2
+    /// must hold for both databases or for neither.
     fn suits(
         &self,
         Second {
@@ -266,7 +267,7 @@ impl SimConfig {
         }
         self.old = old::draw(&mut rng);
         self.page = 2 << (10 + rng.below(5));
-        // Limit each collection to a few thousand anti-entropy messages.
+        // Increase the size of anti-entropy messages, so that transferring a preloaded collection takes at most a few thousand.
         self.page = self
             .page
             .max(self.old.iter().sum::<u64>() / 100_000 * 32_768);

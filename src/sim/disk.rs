@@ -25,7 +25,8 @@ use crate::storage::{
 /// The number of snapshots that a disk keeps for rollbacks.
 const REMEMBERED: usize = 4;
 
-/// Detects quadratic scans: the rows read in one simulated instant may not exceed `.0` × the rows ever written + `.1`.
+/// A `(factor, allowance)` pair for detecting quadratic scans. The rows read in one simulated instant may not exceed factor × the
+/// rows ever written + allowance.
 const READ_AT_ONCE: (u64, u64) = (20, 10_000);
 
 /// Counts rows read and written. Computation takes no simulated time, so only these counts reveal superlinear work.
@@ -83,8 +84,10 @@ impl SimDisk {
     }
 
     /// Restores a random disk snapshot; returns false if there is none. `with_mark` also restores the `MARK` file, by which a
-    /// node detects data loss. If the resulting file declares all writes synced (`promises_synced` says so for the current file),
-    /// the node could not detect an in-place restore, so the disk's fingerprint is changed as if its files had been copied.
+    /// node detects data loss.
+    ///
+    /// A node cannot detect the rollback if `MARK` then states that all writes were synced. In that case the disk also gets a new
+    /// fingerprint, as if its files had been copied. `promises_synced` is whether the current `MARK` states this.
     pub(crate) fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {
@@ -131,7 +134,8 @@ impl SimDisk {
         self.broken.store(broken, Ordering::Relaxed);
     }
 
-    /// Counts scanned rows. Returns false if they exceed the limit for one simulated instant.
+    /// Counts scanned rows, to detect endless scans. Reports a violation and returns false if too many are read without simulated
+    /// time advancing.
     fn note_read(&self, rows: usize) -> bool {
         let (now, mut wear) = (Instant::now(), self.wear.lock());
         let before = wear.read.filter(|(at, _)| *at == now);

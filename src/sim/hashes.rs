@@ -43,7 +43,7 @@ impl SimClient {
                 ];
                 let received = self.ask(Db(0), &set).await;
                 self.note(&key, began, Deed::Join(field.clone()), &received);
-                // Record the field's expiry as a removal.
+                // The field will expire, so also record its removal in the history.
                 let later = self.history.lock().moment();
                 self.note(&key, later, Deed::Leave([field].into()), &received);
             }

@@ -348,7 +348,8 @@ pub(crate) fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
     }
 }
 
-/// Checks serialized appends: a plain read must contain every acknowledged token.
+/// Checks that the value read (`shown`) contains the text of every acknowledged `APPEND`. This holds only if writes are
+/// serialized.
 pub(crate) fn check_shown(ops: &[Op], shown: &[u8]) -> Result<(), String> {
     let words: BTreeSet<&[u8]> = shown.split_inclusive(|byte| *byte == b';').collect();
     for op in ops.iter().filter(|op| op.is_acknowledged()) {
@@ -400,7 +401,8 @@ pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
                 least += if certain { by } else { by.min(0) };
                 most += if certain { by } else { by.max(0) };
             }
-            // Concurrent `GETDEL`s may return the same increments, so lower only the counter's minimum expected value.
+            // Two concurrent `GETDEL`s may both return an amount that is deleted only once. So subtract it from the lower bound
+            // on the final value, but not from the upper bound.
             Deed::Take(Some(taken)) => least -= taken,
             Deed::Take(None) if !certain => return Ok(()),
             _ => {}

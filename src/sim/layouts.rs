@@ -28,8 +28,8 @@ pub struct Operators {
 }
 
 impl Operators {
-    /// Generates the permitted layout changes without advancing `rng`. Overlapping quorums keep overlapping, so no guarantee
-    /// depends on when a layout changes.
+    /// Chooses at random which layout changes a run may make, without advancing `rng`. No permitted change alters whether R + W >
+    /// N or 2W > N, so the same guarantees can be checked throughout the run.
     pub fn draw(config: &SimConfig, rng: &Rng) -> Operators {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x1a40);
         if rng.chance(0.4) {
@@ -133,13 +133,15 @@ impl World {
                 .filter_map(|at| self.node(at))
                 .map(|(node, _)| node)
                 .collect();
-            // Commit departures that were staged during another layout change. This is refused until that change ends.
+            // Start the layout change for nodes that asked to leave during an earlier change. The request is refused until the
+            // earlier change ends, so the loop repeats it.
             let leaving = nodes
                 .iter()
                 .filter(|node| node.layout.is_leaving())
                 .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
-            // If the departures alone would leave only members of weight 0, commit all staged layout changes.
+            // Commit only the departures. If that fails, as when only members of weight 0 would remain, commit all staged layout
+            // changes.
             let commit = |node: &Arc<Node>| {
                 drop(
                     node.layout
@@ -367,7 +369,8 @@ impl Source {
         let at = self.node();
         let received = self.world.node(at).is_some_and(|(node, _)| {
             let received = node.layout.stage_edit(edit, true).is_ok();
-            // If the request is refused, commit any changes that were left staged during an earlier layout change.
+            // If the node refuses the edit, try instead to commit edits that were staged while an earlier layout change was
+            // running.
             received || node.layout.commit(&[]).is_ok()
         });
         if received {

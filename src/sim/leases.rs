@@ -29,8 +29,8 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
     }
 }
 
-/// Implements [`Plant::LeaseKeptOverLayouts`](super::Plant): after the first layout change, the node keeps leases that no owner
-/// honours.
+/// Implements the planted bug [`Plant::LeaseKeptOverLayouts`](super::Plant): once a layout change begins, the node keeps renewing
+/// its read leases without asking the owners.
 pub(super) async fn keep_over_layouts(node: Arc<Node>) {
     let (leases, view) = (node.coordinator.leases(), node.coordinator.view());
     let ms = node.options().peer_timeout.as_millis() as u64 / 4;

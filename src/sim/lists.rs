@@ -89,7 +89,7 @@ pub(crate) fn check_list(ops: &[Op], there: &[Bytes], follow: bool) -> Result<()
             push.is_acknowledged() && !had.contains(*value) && !left.contains(*value)
         })
         .collect();
-    // A pop of unknown outcome may have taken elements.
+    // Each pop with an unknown outcome may account for up to `MOST` of the missing elements.
     let unknown = ops
         .iter()
         .filter(|op| op.outcome == Outcome::Unknown && matches!(op.deed, Deed::Leave(_)))

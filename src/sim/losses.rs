@@ -5,8 +5,8 @@
 //! is: *at any time at most W − 1 nodes have an unhealed loss*. W is the lowest that any command requests, capped by the number
 //! of owners. Beyond this bound, a lost write is not a bug.
 //!
-//! Healing is judged by inspecting the replicas, not by elapsed time, since network partitions and pauses can delay it. A version
-//! that no replica knows was never acknowledged.
+//! The simulator inspects the replicas to decide whether a loss is healed; a fixed wait would not do, since network partitions
+//! and pauses can delay repair. A lost version that no replica knows needs no repair, because it cannot have been acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,8 @@ struct Known {
 }
 
 impl World {
-    /// Returns whether replication can tolerate a data loss on node `at`. If so, records the loss; the caller injects it at once.
+    /// Returns whether node `at` may lose its data without exceeding the number of losses that replication tolerates. If so, the
+    /// loss counts against that number until it is repaired, and the caller must inject it at once.
     pub fn forgets(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -67,7 +68,8 @@ impl World {
         least.min().unwrap_or_default()
     }
 
-    /// Records that node `at` loses all its data. Returns false, recording nothing, if it is down or has uncommitted writes.
+    /// Saves the list of versions that node `at` knows before it loses its data, so that the simulator can tell when replication
+    /// has repaired the loss. Returns false if they cannot be listed, because the node is down or has uncommitted writes.
     pub(super) fn takes_along(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -89,7 +91,8 @@ impl World {
             .collect();
         let Some(all) = all else { return };
         let need = |db| self.config.quorums_of(db).2;
-        // A removed node counts as an open data loss until it stops, because it still acknowledges writes.
+        // Treat a removed node's data loss as unrepaired until the node stops, because until then it can acknowledge writes that
+        // will vanish with it.
         let stays = |at: usize| {
             !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().votes)
         };
@@ -141,7 +144,8 @@ impl Known {
     }
 }
 
-/// Returns whether each lost version is known either to a write quorum of replicas or to none.
+/// Returns whether a node's data loss is repaired: each write or deletion in `lost` is again known to a write quorum of replicas.
+/// A version that no replica has needs no repair.
 fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) -> bool {
     lost.iter().all(|(region, lost)| {
         let need = need(region.db);

@@ -107,7 +107,8 @@ struct Link {
 struct Call {
     from: NodeIncarnation,
     to: NodeIncarnation,
-    /// The request, kept only in runs with a deliberate bug, which needs it to alter the response.
+    /// A copy of the request. It is kept only in runs with a planted bug, because such a bug may alter the response depending on
+    /// the request.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
 }

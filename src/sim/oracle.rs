@@ -83,7 +83,8 @@ impl Oracle {
         &self.violations
     }
 
-    /// Records a delta sent by the node whose actor id is `actor`.
+    /// Records the versions that a delta creates and replaces, for the simulator's correctness checks. `actor` is the sending
+    /// node's actor id.
     pub(crate) fn sees_delta(
         &mut self,
         at_ms: u64,
@@ -228,7 +229,7 @@ impl Oracle {
         fan_outs.flat_map(|fan_out| fan_out.replaced.iter().copied())
     }
 
-    /// Returns the regions and dots under which `value` was seen.
+    /// Returns the region and dot of every recorded version that holds `value`.
     pub(crate) fn places_of(&self, value: &Bytes) -> &[(Region, Dot)] {
         self.values.get(value).map_or(&[], Vec::as_slice)
     }

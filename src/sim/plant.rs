@@ -74,7 +74,8 @@ plants! {
     RepairByTime,
     /// Planted bug: anti-entropy merges the peer's clock before it has fetched the rows.
     ClockBeforeRows,
-    /// Planted bug: anti-entropy merges a peer's clock that is newer than the compared Merkle trees.
+    /// Planted bug: anti-entropy takes the peer's clock from after the Merkle tree comparison, so writes made in between count as
+    /// seen without being fetched.
     ClockAfterTrees,
     /// Planted bug: anti-entropy ignores the peer's clock, so the peer's deletions do not propagate.
     SyncIgnoresDeletions,
@@ -110,7 +111,7 @@ plants! {
     NotesForgotten,
     /// Planted bug: a restarted node resets its version counter to the initial value without consulting its peers.
     DotsReused,
-    /// Planted bug: a node that restarts with a wiped disk considers itself new.
+    /// Planted bug: a node that restarts with a wiped disk acts as a new node, without noticing that it has lost data.
     WipeUnnoticed,
     /// Planted bug: a node does not detect that its machine rebooted.
     BootUnnoticed,
@@ -534,7 +535,8 @@ impl Plant {
             Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => {
                 stands_in && sloppy && crashes + cuts > 0
             }
-            // With a single owner, no other replica can supply the data that the new owner missed.
+            // These bugs make a new owner miss data. They show when there is a single owner, because no other replica can then
+            // supply that data.
             Plant::HeldInWordOnly | Plant::LayoutNotReceived | Plant::NewOwnersSkipped
                 if config.owners() == 1 =>
             {
@@ -571,7 +573,8 @@ impl Plant {
             Plant::ClearReachesTooFar => config.flushes,
             Plant::ClearNotReceived => config.flushes && strict && ambushes > 0,
             Plant::RefusalIsConsent => strict && sick_disks && ambushes > 0,
-            // Double counting matters only if W > 2: the coordinator and one peer already make two.
+            // Counting a peer's acknowledgement twice is harmful only if W > 2. Otherwise the coordinator and that peer are a
+            // true quorum.
             Plant::CountedTwice => config.write_quorum() > 2 && strict && cuts + ambushes > 0,
             Plant::SupersededForgotten
             | Plant::AcknowledgedUnapplied
@@ -617,7 +620,7 @@ impl Plant {
         )
     }
 
-    /// Returns whether the bug treats the response to `one` as a response to `other` too.
+    /// Returns whether the planted bug counts the acknowledgement of request `one` a second time, for request `other`.
     pub(crate) fn confuses(self, one: &Request, other: &Request) -> bool {
         match (self, one, other) {
             (
@@ -711,8 +714,8 @@ pub(crate) fn forget_counting(mark: &[u8]) -> Bytes {
     mark.into()
 }
 
-/// Forges the row that proves a clean shutdown, if `key` is that row's key. Its value must equal the upper bound on dot counters
-/// in the `MARK` file, which follows the format byte and the actor id.
+/// If `key` is that of the row which proves a clean shutdown, returns a forged value for it. The value must equal the dot counter
+/// limit in the `MARK` file: the 8 bytes after the format byte and the actor id.
 pub(crate) fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
     ((space, key) == (Space::Node, LAST_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())

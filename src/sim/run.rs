@@ -38,8 +38,8 @@ const HEALING: Duration = Duration::from_secs(60);
 /// The time allowed for coordinators to establish their terms after all faults have ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Collections of at least this size get extra recovery time per member: an anti-entropy message may hold only a dozen members,
-/// and several layout changes may move them in succession.
+/// A run with a collection of at least this many elements gets `MOVING_A_MEMBER` of extra recovery time per element. An
+/// anti-entropy message may hold only a dozen elements, and successive layout changes may move them several times.
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
@@ -100,7 +100,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         config.text_sizes = TextSizes::default();
     }
     if choice.plant.is_some() {
-        // Disable memory shortages: a refused command cannot expose the bug.
+        // Disable simulated memory shortages: a command refused for lack of memory cannot expose the planted bug.
         config.faults.shortage = 0.0;
     }
     if choice
@@ -164,7 +164,8 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     let oracle = world.oracle.lock();
     let mut violations = oracle.violations().to_vec();
     if world.config.drift == 0 {
-        // A broken link returns `UNKNOWN` at once, but the forwarded command may still start for two peer timeouts.
+        // Check that no command takes effect long after its reply. Allow two peer timeouts: a broken link returns `UNKNOWN` at
+        // once, but the forwarded command may still start within that time.
         violations.extend(
             oracle
                 .nothing_is_late(2 * world.config.options.peer_timeout.as_millis() as u64)
@@ -193,7 +194,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     }
 }
 
-/// Periodically adds failed assertions to the violations, so that they appear roughly in order.
+/// Periodically copies assertion failures into the run's list of violations, so that the list is roughly chronological.
 async fn watch_assertions(world: Arc<World>, failed: Arc<Mutex<Vec<String>>>) {
     loop {
         sleep(Duration::from_millis(250)).await;
@@ -401,7 +402,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             let shown = Visible::of(cell.versions(), 0)
                 .map(|visible| visible.text())
                 .unwrap_or_default();
-            // Skip this check if nodes crash: an append with an unknown outcome may then survive as a sibling.
+            // Check the value that `GET` shows only if no node crashes. After a crash, an `APPEND` with an unknown outcome may
+            // survive as a sibling.
             if config.all_follow() && config.faults.nobody_ends() {
                 check_shown(ops, shown.whole())
             } else {

@@ -31,7 +31,8 @@ struct Gauge {
     /// When the simulated memory usage was last read.
     moment: Instant,
     is_exhausted: bool,
-    /// The bytes by which simulated memory usage grows each time it is read. If 0, only commits have to reserve memory.
+    /// The number of bytes added to the simulated memory usage at each reading, so that running commands appear to allocate. With
+    /// 0, they need to reserve memory only when they commit.
     growth: u64,
     taken: u64,
 }
@@ -40,8 +41,8 @@ thread_local! {
     static GAUGE: RefCell<Option<Gauge>> = const { RefCell::new(None) };
 }
 
-/// Reads the simulated memory gauge. Its state is drawn once per instant; otherwise a command that reads it often would always be
-/// refused.
+/// Reads the simulated memory usage. Whether memory is exhausted is chosen randomly once per instant of simulated time. If it
+/// were chosen per call, a command that checks often would nearly always be refused.
 fn read<T: Default>(reading: impl FnOnce(&Gauge) -> T) -> T {
     GAUGE.with_borrow_mut(|gauge| {
         let Some(gauge) = gauge else {
@@ -130,7 +131,8 @@ impl SimClient {
         received.reply
     }
 
-    /// Sets a long value, which is transferred in parts if the run uses low size thresholds.
+    /// Sends a `SET` with a long value. In simulations with a low message size threshold, this exercises the chunked transfer
+    /// between nodes.
     async fn set_long(&mut self) -> Reply {
         let key = SimKey::from(format!("s-large{}", self.rng.below(2)));
         let length = self.world.config.text_sizes.message.min(STEP / 4);

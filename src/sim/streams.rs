@@ -117,7 +117,7 @@ pub(crate) async fn drain(world: &World, history: &Mutex<History>) {
         .map(|(key, _)| key.clone())
         .filter(|key| key.starts_with(b"x"))
         .collect();
-    // The founding nodes may have left.
+    // Send the commands to a current member, since the cluster's original nodes may have left.
     let Some(at) = world.members().into_iter().next() else {
         return;
     };

@@ -30,7 +30,8 @@ use crate::resp::Reply;
 
 /// The workload mix: each key prefix is repeated in proportion to its frequency.
 const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
-/// The workload mix of a contended run. Two competing coordinators are detected only if both write the same key at the same time.
+/// The workload mix of a contended run, as key prefixes. It uses few keys, because the checks detect two competing coordinators
+/// only if both write the same key at the same time.
 const CONTENDED: &[u8] = b"nnnnal";
 
 /// A hash tag that puts keys into one slot, and thus one Merkle tree leaf. Some of their values are so long that a few exceed one
@@ -45,7 +46,7 @@ const MOMENT: Duration = Duration::from_millis(1);
 const TIME_MS: u64 = 2_500;
 
 impl SimClient {
-    /// Sends one command, or a few that belong together.
+    /// Performs one random operation of the workload: a command, or a short sequence of related commands.
     pub(super) async fn step(&mut self) {
         if self.likes_large() {
             self.draw_quorum(Db(0));
@@ -240,7 +241,7 @@ impl SimClient {
         let received = self
             .ask(Db(0), &[b"MSET", &key, &also, &other, &also, &key, &value])
             .await;
-        // Discard the returned dot, since it could belong to either key.
+        // `MSET` wrote two keys but reports only one dot, which could belong to either. Record both writes without a dot.
         let received = ClientResult {
             wrote: None,
             ..received

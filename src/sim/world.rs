@@ -43,8 +43,8 @@ pub struct World {
     plant: Option<Plant>,
     /// Injected data losses that are not yet repaired.
     pub(super) losses: Mutex<Losses>,
-    /// Machines whose nodes were removed while possibly still running. `is_removed` is not enough, since all nodes that know of
-    /// the removal may be down.
+    /// Machines that were removed from the cluster while possibly still running. The simulator keeps its own list because
+    /// `is_removed` relies on running nodes, and all that know of a removal may be down.
     pub(super) forsaken: Mutex<BTreeSet<usize>>,
     /// The number of injected faults, by kind.
     faults: Mutex<BTreeMap<&'static str, u64>>,
@@ -96,7 +96,8 @@ struct Machine {
 #[derive(Default)]
 struct Running {
     incarnation: u64,
-    /// The last incarnation that accepted clients.
+    /// The value of `incarnation` when the node last accepted clients. If the two differ, it has not accepted any since it last
+    /// started.
     served: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
 }
@@ -482,8 +483,8 @@ impl World {
         self.count("clock jump");
     }
 
-    /// Ends all faults and starts the stopped nodes. Skewed clocks are all set ahead of the fastest one, so that the expiry times
-    /// it assigned can pass.
+    /// Ends all faults and starts the stopped nodes. If clocks were skewed, all are moved ahead by twice the maximum skew, so
+    /// that keys whose TTL was set on a fast clock do not expire late.
     pub fn calm(&self) {
         self.net.set_weather(Weather {
             delay_ms: 3,

@@ -122,7 +122,7 @@ struct Queue {
     bytes: usize,
     /// The sequence number of the next record in the log of region clock updates.
     next_batch: u64,
-    /// The sequence number of the oldest record in the log of clock updates, once the queued deletions are written.
+    /// The sequence number of the oldest record in the clock log that is not deleted or queued for deletion.
     first_batch: u64,
     sleeping: bool,
     /// The commit thread must write the queue at once, instead of leaving it to a waiting caller.
@@ -381,7 +381,8 @@ impl Committer {
     /// Changes the policy from the next batch on.
     pub(crate) fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
-        // Wake the commit thread: the new sync policy may forbid waiting callers to commit the queue themselves.
+        // Wake the commit thread. Under the old policy, waiting callers may have been expected to write the queued changes; under
+        // the new one, this thread may have to.
         self.0.ring();
     }
 
@@ -464,8 +465,8 @@ impl Committer {
 /// The state that a task keeps between polls while it waits for a commit.
 #[derive(Default)]
 pub(crate) struct CommitWait {
-    /// Whether the waiter has yielded, so that other runnable tasks can submit. With 50 connections, four or five then share a
-    /// commit.
+    /// Whether the task has already yielded once, which lets other tasks add their writes to the same commit. With 50
+    /// connections, four or five then share a commit.
     let_others_go_first: bool,
     registered: Option<Waker>,
 }
@@ -479,13 +480,14 @@ impl Inner {
         }
     }
 
-    /// Returns whether waiters may commit batches themselves, which requires that a commit does not sync.
+    /// Returns whether callers that wait for a commit may write the batch on their own thread. Not if every commit syncs, since
+    /// the fsync would block that thread.
     fn waiters_lead(&self) -> bool {
         self.leads.load(Ordering::Relaxed) && self.policy() != SyncPolicy::Always
     }
 
-    /// Commits the queue on the calling thread. Does nothing if another leader is committing, since that leader rechecks the
-    /// queue.
+    /// Commits the queued writes on the calling thread. Returns at once if another thread is committing, since that thread checks
+    /// the queue again when it finishes.
     fn lead_group_commit(&self) {
         for _ in 0..LED_BATCHES {
             if !self.store.is_ready() || self.pending_bytes.load(Ordering::Relaxed) > LED_BYTES {
@@ -614,8 +616,9 @@ impl Inner {
         !queue.is_empty()
     }
 
-    /// Returns whether the commit thread must write the queue, because waiting callers cannot or have not done so since its
-    /// previous poll. `seen` is the last ticket at that poll.
+    /// Returns whether the commit thread must write the queued changes instead of leaving that to a caller that waits for them.
+    /// It must if callers may not write, the queue is urgent, or a change has been queued since before the previous poll. `seen`
+    /// is the last ticket at that poll.
     fn is_for_the_thread(&self, queue: &mut Queue, seen: u64) -> bool {
         !self.waiters_lead() || queue.urgent || queue.taken < seen
     }

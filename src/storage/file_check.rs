@@ -126,7 +126,7 @@ impl Iterator for FileCheck {
             }
             Err(error) => match manifest::listed_tables(&table.tree) {
                 Ok(listed) if listed.contains(&table) => Err(BadFile::at(&table.path())(error)),
-                // A concurrent merge has replaced the table.
+                // Ignore the read error if the manifest no longer lists the table: a concurrent compaction has replaced it.
                 listed => listed.map(|_| 0),
             },
         })

@@ -339,8 +339,9 @@ pub(crate) fn start_over(path: &Path) -> Result<(), OpenError> {
     sync_dir(path).map_err(OpenError::io(path))
 }
 
-/// Makes the open, empty store at `path` provisional: until [`finish_load`], the next open discards it and earlier releases
-/// refuse it. Returns a directory for temporary files, which is deleted in either case.
+/// Marks the open, empty store at `path` as being loaded, so that an interrupted load is never served. Until [`finish_load`],
+/// reopening discards the store, and earlier releases refuse to open it. Returns a directory for temporary files, which is
+/// deleted when the load is finished or discarded.
 pub(crate) fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
     rename_synced(path, FORMAT, FORMAT_LOADING)?;
     Ok(path.join(LOAD_STATE))
@@ -362,7 +363,8 @@ fn rename_synced(dir: &Path, from: &str, to: &str) -> Result<(), OpenError> {
 fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
     for name in MADE_LATER {
         let taken = exists(&path.join(name))?;
-        // Another process may be creating the directory. `FORMAT` or `FORMAT.new` then exists, and locking will fail later.
+        // The entry may belong to another redynamo process that is creating this directory. `FORMAT` or `FORMAT.new` then exists;
+        // do not report foreign files, since locking the directory will fail later.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
         if taken && !ours && !exists(&path.join(FORMAT_LOADING))? {
             return Err(OpenError::NotOurs {

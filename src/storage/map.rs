@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 /// The size of the block cache, and also of the write buffer, in bytes.
 const MEMORY: u64 = 8 << 20;
-/// The minimum number of rows for which writing a separate table is worth its syncs.
+/// A bulk insert of at least this many rows is written directly as a table file. Fewer rows are inserted one by one, which avoids
+/// the cost of syncing a new file.
 const ROWS_OF_TABLE: usize = 4096;
 
 /// A persistent sorted map. A crash preserves a prefix of the changes, at least up to the last [`DiskMap::sync`]. Keys have

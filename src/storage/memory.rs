@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn wipe_clears_data_and_faults_and_changes_the_fingerprint() {
+    fn a_wiped_memory_store_has_no_data_no_injected_faults_and_a_new_disk_identity() {
         let store = MemoryStore::new();
         let before = store.fingerprint();
         store.write(put("a", "1"), Durability::Synced).unwrap();

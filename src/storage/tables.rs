@@ -49,7 +49,7 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// The sorted tables of all keyspaces, in one fjall database.
 pub(super) struct Tables {
     db: Database,
-    /// The first LSM tree of each keyspace, which always exists.
+    /// The first of each keyspace's two LSM trees. Unlike the second, it always exists.
     trees: [Keyspace; Space::ALL.len()],
     /// The second LSM tree of each keyspace, created on demand. Copying live rows between the two trees reclaims disk space.
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
@@ -158,8 +158,8 @@ impl Tables {
                 return Ok(tables);
             }
             drop(tables);
-            // Sync the manifests again: fjall only logs a failed compaction of its metadata tree, whose manifest may then be
-            // current but unsynced.
+            // Sync the manifests again, since opening the database may have left one unsynced: if compacting its metadata tree
+            // fails, fjall logs the error without returning it, and the new manifest may already be in use.
             manifest::prepare(dir)?;
             compression::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
@@ -227,7 +227,8 @@ impl Tables {
             .unwrap_or_else(|_| Err(Error::Io(io::Error::other("the storage engine panicked"))))
             .map_err(|error| {
                 if is_garbled(&error) {
-                    // A read error occurs before any manifest is written, so later updates remain safe.
+                    // Corrupt data is detected while reading, before the update writes a manifest. The tables are thus unchanged,
+                    // so record the damage but allow later updates.
                     self.has_met_damage.store(true, Ordering::Relaxed);
                     return unreadable(&self.damage, &error).to_string();
                 }
@@ -245,8 +246,8 @@ impl Tables {
         }
     }
 
-    /// Rewrites the manifests before flushed WAL segments are deleted. After a failed sync, the manifests may exist only in the
-    /// page cache.
+    /// Rewrites the LSM trees' manifests to make them durable: after a failed sync, they may exist only in the page cache. Call
+    /// it before deleting flushed WAL segments.
     pub(crate) fn confirm(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
         self.change(|| {
@@ -319,7 +320,8 @@ impl Tables {
 }
 
 impl Steps {
-    /// Runs and times one compaction step. It counts as done only if it returns true.
+    /// Runs one compaction step and adds its duration to the statistics. Counts a completed compaction only if `step` returns
+    /// `Ok(true)`.
     fn take<E>(&self, step: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
         self.running.fetch_add(1, Ordering::Relaxed);
         let began = Instant::now();
@@ -355,8 +357,8 @@ fn ingest(
         }
         match row.value() {
             Some(value) => ingestion.write(row.key_bytes(), value)?,
-            // A row created and deleted since the last flush needs no tombstone. The first entry is always written, because a
-            // flush repeated after a crash must sync the manifest.
+            // Omit the tombstone if the tables do not contain the row. Never omit the first entry, so that the flush is not
+            // empty: a flush that is repeated after a crash must still sync the manifest.
             None if at > 0 && matches!(tree.contains_key(row.key()), Ok(false)) => {}
             None => ingestion.write_tombstone(row.key_bytes())?,
         }

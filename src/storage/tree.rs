@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn every_level_is_the_xor_of_the_level_below() {
+    fn each_merkle_tree_hash_is_the_xor_of_its_children() {
         let mut rng = Rng::new(1);
         let rows: Vec<Row> = (0..5000)
             .map(|_| (rng.below(1024) as usize, u128::from(rng.next_u64()) << 17))

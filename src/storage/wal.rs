@@ -58,8 +58,8 @@ pub(super) struct Wal {
     dir: PathBuf,
     boot: u128,
     writer: Mutex<Writer>,
-    /// Serializes syncs, so that a sync waits for the files that an earlier one is still syncing. True after a failed sync, since
-    /// a later one would succeed without writing the lost data.
+    /// Whether an fsync has failed. This stays set, because a later fsync would report success without writing the lost data. The
+    /// mutex is held during each sync, so that no sync returns while an earlier one is still writing its files.
     sync_failed: Mutex<bool>,
     synced: AtomicU64,
     /// The size of the active segment, readable without the append lock.
@@ -318,7 +318,8 @@ pub(super) struct Recovered {
     next_number: u64,
     /// The files to delete once a new segment exists.
     obsolete: Vec<PathBuf>,
-    /// Whether `obsolete` includes flushed segments, whose rows will then exist only in tables.
+    /// Whether `obsolete` includes segments that were already flushed to tables. Once these are deleted, the tables hold the only
+    /// copy of their rows.
     pub(crate) flushed: bool,
     /// Recovery discarded a full-length but corrupt last frame.
     pub(crate) has_lost_end: bool,
@@ -503,7 +504,8 @@ fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usiz
     Ok((sealed, at))
 }
 
-/// Fails unless the WAL may be truncated at `gap`. Returns a warning if that discards valid frames.
+/// Checks that recovery may truncate the WAL at `gap`, where its sequence of valid frames breaks off. Returns a warning if
+/// truncation discards valid frames after that point.
 fn judge(
     dir: &Path,
     segments: &[Found],

@@ -217,7 +217,8 @@ fn dialling(
     Ok(Arc::new(context))
 }
 
-/// Adds a new session cache, so that a session cannot be resumed after the TLS settings change.
+/// Gives `context` an empty TLS session cache, if caching is enabled. The previous cache is not reused, so that clients cannot
+/// resume sessions made under earlier TLS settings.
 fn with_sessions(mut context: ServerConfig, config: &TlsConfig) -> ServerConfig {
     if let Some((size, seconds)) = config.session_cache {
         context.session_storage = Arc::new(Sessions {

@@ -38,7 +38,7 @@ impl CertificateDefect {
             .all
             .iter()
             .any(|one| *one.signature_alg_id() == *id);
-        // The signature of a root is never checked.
+        // A root certificate may use an unsupported signature algorithm, because its own signature is never verified.
         (!is_known && body.subject != body.issuer).then(|| CertificateDefect::Signature {
             subject: subject(certificate),
             algorithm: name(body.signature.oid),

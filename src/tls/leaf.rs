@@ -36,7 +36,8 @@ impl NormalizedLeaf {
         })
     }
 
-    /// Returns signature algorithms that verify the original certificate's bytes in place of the normalized copy.
+    /// Returns signature algorithms that check the issuer's signature against the original certificate. webpki sees only the
+    /// normalized copy, which the issuer did not sign.
     pub(crate) fn algorithms(&self) -> Vec<impl SignatureVerificationAlgorithm> {
         SUPPORTED
             .all

@@ -132,8 +132,8 @@ impl Tls {
         }
     }
 
-    /// Reloads changed files, and returns their digest. It waits until the digest equals `seen` from the previous poll, because a
-    /// certificate and its key are rarely replaced atomically.
+    /// Reloads the TLS files if they have changed, and returns their digest, which the next poll passes as `seen`. A change is
+    /// loaded only once two polls agree, because a certificate and its key are rarely replaced at the same instant.
     fn reload(&self, seen: Option<u128>) -> Option<u128> {
         let mut source = self.source.lock();
         let (config, read) = source.as_mut()?;
@@ -179,7 +179,8 @@ impl Tls {
         required: Requirement,
     ) -> Result<Stream, Refused> {
         let mut first = [0];
-        // A plaintext client may stay idle indefinitely before its first request.
+        // Limit the wait for the first byte only if TLS is required: a plaintext client may stay idle indefinitely before its
+        // first request.
         let silence = if required == Requirement::Yes {
             HANDSHAKE_TIMEOUT
         } else {

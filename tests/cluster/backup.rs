@@ -207,7 +207,7 @@ fn restore_missing_recovers_deleted_keys_and_keeps_existing_keys() {
 }
 
 #[test]
-fn repeating_a_plain_restore_after_flushall_is_refused() {
+fn restoring_a_backup_again_after_flushall_requires_the_option_named_missing() {
     let dir = tempfile::tempdir().unwrap();
     let [mut old, mut new] = ["old", "new"].map(|name| Node::new(dir.path(), name, &[]));
     let mut wire = old.serve().wire();
@@ -288,7 +288,7 @@ fn a_cluster_wide_backup_can_be_restored_into_a_smaller_cluster() {
 
 /// Nodes are backed up at different times, so one file can hold a key whose deletion another file records.
 #[test]
-fn keys_deleted_between_the_backups_of_two_nodes_stay_deleted() {
+fn restore_omits_keys_that_one_nodes_backup_holds_and_a_later_one_records_as_deleted() {
     let old = Cluster::of(3, &["--partitions", "16"]);
     let mut wires: Vec<Wire> = old.nodes.iter().map(Node::wire).collect();
     for (key, member) in (0..20).flat_map(|key| (0..30).map(move |member| (key, member))) {

@@ -503,7 +503,7 @@ mod local {
     }
 
     #[tokio::test]
-    async fn a_node_that_fails_to_start_ends_the_cluster_with_an_error() {
+    async fn a_local_cluster_exits_with_an_error_if_one_node_fails_to_start() {
         let (plan, _) = plan(2, &["--zone", "broken"]);
         let said = Said::default();
         let output = Arc::clone(&said);

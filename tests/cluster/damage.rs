@@ -353,7 +353,7 @@ fn a_corrupt_last_wal_record_is_treated_as_data_loss_not_as_a_torn_write() {
 }
 
 #[test]
-fn a_running_node_keeps_a_damaged_table_until_the_others_can_replace_it() {
+fn a_node_postpones_rebuilding_its_damaged_store_while_another_owner_is_down() {
     let keys = keys(8);
     let mut cluster = cluster_with(&keys, PAGED);
     let at = coordinator_of(&cluster, "key:0");
@@ -445,7 +445,7 @@ fn if_all_replicas_start_damaged_their_files_are_kept_and_reads_fail() {
 }
 
 #[test]
-fn the_only_owner_of_a_database_keeps_its_damaged_store() {
+fn a_damaged_store_is_not_discarded_if_it_holds_the_only_replica_of_a_database() {
     let mut cluster = cluster_with(&keys(1), SMALL);
     let node = &mut cluster.nodes[0];
     let (is_done, said) = tool(node, &["replicas", "1", "db", "3", "--yes"]);

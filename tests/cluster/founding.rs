@@ -232,7 +232,7 @@ fn with_found_by_majority_a_wiped_first_node_waits_for_its_old_cluster() {
 }
 
 #[test]
-fn found_by_majority_counts_each_node_once_and_creates_one_cluster() {
+fn founding_a_cluster_by_majority_counts_a_node_with_two_addresses_only_once() {
     let parent = tempfile::tempdir().unwrap();
     let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
     let join = nodes.each_ref().map(at).join(",");
@@ -260,7 +260,7 @@ fn found_by_majority_counts_each_node_once_and_creates_one_cluster() {
 }
 
 #[test]
-fn founding_by_majority_needs_a_join_list() {
+fn startup_fails_if_the_found_by_majority_setting_is_given_without_join_addresses() {
     let parent = tempfile::tempdir().unwrap();
     let mut node = Node::new(parent.path(), "a", &["--found-by-majority", "yes"]);
     assert!(!node.start().wait_for_the_end().success());

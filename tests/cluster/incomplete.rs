@@ -173,7 +173,7 @@ fn the_backup_list_distinguishes_complete_from_incomplete_backups() {
 }
 
 #[test]
-fn a_backup_fails_if_the_nodes_do_not_share_their_location() {
+fn a_backup_fails_if_the_backup_location_is_not_shared_by_all_nodes() {
     // A relative backup location resolves inside each node's own data directory.
     let cluster = Cluster::of(3, &["--partitions", "16", "--backup-location", "unmounted"]);
     fails(

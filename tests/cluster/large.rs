@@ -716,7 +716,7 @@ fn an_oversized_request_is_refused_early_and_the_connection_stays_usable() {
 }
 
 #[test]
-fn a_backup_with_large_values_is_restored_in_both_restore_modes() {
+fn large_values_survive_a_default_restore_and_a_restore_as_new_writes() {
     let (old, new) = (Cluster::of(1, &[]), Cluster::of(3, &[]));
     let (old, new) = (&old.nodes[0], &new.nodes[0]);
     let (mut wire, value) = (old.wire(), Dice(5).bytes(5 * MB));
@@ -738,7 +738,7 @@ fn a_backup_with_large_values_is_restored_in_both_restore_modes() {
 }
 
 #[test]
-fn a_slow_reader_gets_the_version_it_asked_for_though_it_is_edited_and_deleted() {
+fn a_slowly_read_get_reply_is_unaffected_by_later_edits_and_deletion_of_the_key() {
     // The value exceeds the socket buffers.
     let (cluster, value) = (Cluster::of(3, &[]), Dice(6).bytes(20 * MB));
     let mut wire = cluster.nodes[0].wire();

@@ -122,7 +122,7 @@ fn keys_expire_even_if_the_expiry_index_does_not_fit_in_memory() {
 }
 
 #[test]
-fn a_short_command_that_needs_too_much_memory_is_refused_without_effect() {
+fn a_small_request_whose_execution_would_exceed_maxmemory_is_refused_without_effect() {
     let cluster = limited(1);
     let (node, count) = (&cluster.nodes[0], sizes().1 / 2);
     add_members(node, "ZADD", "{a}large", count);
@@ -300,7 +300,7 @@ fn a_client_that_has_become_idle_keeps_no_buffers() {
 }
 
 #[test]
-fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
+fn a_node_stays_within_maxmemory_despite_the_combined_buffers_of_hundreds_of_clients() {
     allow_all_files();
     let cluster = limited(1);
     let (node, value) = (&cluster.nodes[0], "v".repeat(900_000));
@@ -355,7 +355,7 @@ fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
 }
 
 #[test]
-fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
+fn nodes_stay_within_maxmemory_while_forwarding_and_replicating_large_values() {
     let cluster = limited(3);
     let (first, value) = (&cluster.nodes[0], "v".repeat(300_000));
     for n in 0..30 {

@@ -308,7 +308,7 @@ fn a_kill_leaves_every_transaction_whole_or_absent() {
 /// Runs the same random commands individually in one database and as transactions in another. The collections are large enough to
 /// exercise paging, ranks and range tombstones.
 #[test]
-fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
+fn random_commands_get_the_same_replies_inside_and_outside_a_transaction() {
     const TEMPLATES: &[&str] = &[
         "RPUSH l# N N N N",
         "LPUSH l# N N N",
@@ -394,7 +394,7 @@ fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
 }
 
 #[test]
-fn a_client_blocked_on_an_undeclared_key_sees_only_the_scripts_final_state() {
+fn a_blocked_pop_is_served_only_after_a_script_ends_even_if_its_key_is_undeclared() {
     for cluster in clusters() {
         let (mut waiter, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
         waiter.say("SELECT 2");

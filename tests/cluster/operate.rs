@@ -131,7 +131,7 @@ fn collide(cluster: &Cluster, round: u32) -> Output {
 }
 
 #[test]
-fn the_loser_of_two_concurrent_layout_changes_is_reported_and_stays_staged() {
+fn a_layout_change_overridden_by_a_concurrent_one_fails_and_can_be_committed_later() {
     let cluster = Cluster::of(3, &["--partitions", "16"]);
     let mut wire = cluster.nodes[1].wire();
     wire.say("SET k v");

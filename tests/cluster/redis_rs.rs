@@ -336,7 +336,7 @@ fn battery(connection: &mut Connection) -> RedisResult<()> {
 }
 
 #[test]
-fn one_node_serves_redis_rs() {
+fn the_redis_rs_client_library_works_with_a_single_node() {
     let nodes = Nodes::one(&[]);
     nodes
         .connections()

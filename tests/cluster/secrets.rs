@@ -106,7 +106,7 @@ fn a_password_comes_from_a_file_which_is_read_again_on_request() {
 }
 
 #[test]
-fn unauthenticated_clients_are_dropped_at_their_buffer_count_and_time_limits() {
+fn unauthenticated_clients_are_dropped_if_too_many_too_slow_or_not_reading_replies() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
         dir.path(),

@@ -409,7 +409,7 @@ fn a_node_notifies_systemd_when_ready_and_removes_its_pid_file_on_exit() {
 }
 
 #[test]
-fn a_command_that_does_not_exist_cannot_be_renamed() {
+fn startup_fails_if_rename_command_names_an_unknown_command() {
     let dir = tempfile::tempdir().unwrap();
     let said = fails(
         &dir.path().join("data"),

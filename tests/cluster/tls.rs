@@ -108,7 +108,7 @@ fn a_tls_and_plaintext_mismatch_closes_the_connection_and_is_logged_once() {
 }
 
 #[test]
-fn pipelines_large_replies_and_messages_arrive_whole() {
+fn pipelines_large_replies_and_pubsub_messages_arrive_intact_over_tls() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&[]);
     let mut wire = Wire::new(connect(&certificates.client(Some("app")), port));
@@ -505,7 +505,7 @@ fn is_served(made: &Certificates, port: u16, version: &str) -> bool {
 
 #[test]
 #[ignore = "needs openssl"]
-fn unusual_client_certificates_are_accepted_or_refused_with_their_cause() {
+fn client_certificates_of_varied_curves_and_extensions_work_or_log_why_they_fail() {
     const CA: &str = "basicConstraints=CA:TRUE";
     const LEAF: &str = "basicConstraints=CA:FALSE";
     let made = Certificates::new();

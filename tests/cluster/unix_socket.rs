@@ -18,7 +18,7 @@ fn connect(path: &Path) -> Wire<UnixStream> {
 }
 
 #[test]
-fn a_node_without_a_port_serves_its_socket_also_after_it_was_killed() {
+fn a_node_with_tcp_disabled_serves_its_unix_socket_and_rebinds_it_after_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let words = [
         "--port",

@@ -5,7 +5,7 @@ use super::process::{Cluster, eventually};
 use super::wire::Value;
 
 #[test]
-fn wait_counts_replicas_when_a_new_coordinator_has_only_removed_elements() {
+fn wait_counts_replicas_even_if_a_new_coordinators_only_write_is_an_lpop() {
     let mut cluster = Cluster::of(3, &[]);
     let key = key_of(&cluster, 0);
     let push = format!("DYNAMO.WITH W 3 RPUSH {key}{}", " a".repeat(50));

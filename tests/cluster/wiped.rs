@@ -44,7 +44,7 @@ fn wipe(cluster: &mut Cluster, at: usize) {
 }
 
 #[test]
-fn nodes_that_lose_their_directories_one_by_one_lose_nothing() {
+fn wiping_each_nodes_data_directory_in_turn_loses_no_keys() {
     let mut cluster = Cluster::of(3, &[]);
     set(&mut cluster.nodes[0].wire(), 0);
     for at in 0..3 {

@@ -108,7 +108,7 @@ impl Speaker for InMemory {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn test_scripts_get_the_same_replies_from_two_redis_servers() {
+fn differential_test_scripts_are_deterministic_on_real_redis() {
     let [one, other] = Server::two_of_redis();
     compare(&one, false, |protocol| Box::new(other.connect(protocol)));
 }

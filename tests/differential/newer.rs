@@ -177,7 +177,7 @@ mod long {
 
     #[test]
     #[ignore = "long: needs Redis 8.8"]
-    fn random_calls_are_answered_as_redis_8_does() {
+    fn random_commands_on_a_node_and_a_cluster_get_the_same_replies_as_on_redis_8() {
         let (redis, node, cluster) = (
             Server::named_by("REDIS_8"),
             Server::ours(),

@@ -177,7 +177,7 @@ fn heard(connection: &mut Connection) -> Bytes {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn multi_client_scripts_get_the_same_replies_from_two_redis_servers() {
+fn multi_client_test_scripts_are_deterministic_on_real_redis() {
     let [one, other] = Server::two_of_redis();
     compare(&one, &other);
 }

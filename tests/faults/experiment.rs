@@ -112,9 +112,9 @@ fn words(value: &Bytes) -> impl Iterator<Item = &[u8]> {
 
 #[test]
 #[ignore = "needs network namespaces, ip, iptables and libfaketime"]
-fn nothing_is_lost_in_a_network_partition_with_merged_siblings_or_counters() {
+fn nothing_is_lost_in_a_network_partition_if_clients_merge_siblings_or_use_counters() {
     within(
-        "experiment::nothing_is_lost_in_a_network_partition_with_merged_siblings_or_counters",
+        "experiment::nothing_is_lost_in_a_network_partition_if_clients_merge_siblings_or_use_counters",
         |dir| {
             let mut cluster = Cluster::of(NODES, 0, dir, &[]);
             let outcomes = run(&mut cluster, dir);

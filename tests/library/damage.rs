@@ -97,7 +97,7 @@ fn quarantining_a_damaged_store_resumes_after_any_interruption() {
 }
 
 #[test]
-fn a_failed_streamed_reply_resumes_only_if_the_retry_has_equal_prefix_and_length() {
+fn an_interrupted_reply_resumes_only_if_the_retry_matches_its_length_and_sent_bytes() {
     let resumed = |second: &'static str| {
         let pieces = [Reply::bulk("ab"), Reply::error("ERR damaged")];
         let first = Long::new(ReplyShape::Bulk, 6, pieces.into_iter());

@@ -61,7 +61,7 @@ fn the_checker_detects_lost_duplicate_and_spurious_appends() {
 }
 
 #[test]
-fn a_malformed_reply_is_reported() {
+fn the_checker_reports_a_malformed_reply_as_an_anomaly() {
     let steps = [step(1, Outcome::Malformed("ERR".into()), &[append(X, 1)])];
     assert_eq!(found(&steps, &[1], &[]), [MalformedReply]);
 }

@@ -46,7 +46,7 @@ fn an_assertion_catches_a_sync_that_merges_the_clock_before_the_rows() {
 }
 
 #[test]
-fn an_assertion_catches_a_term_that_is_not_stored() {
+fn an_assertion_catches_an_owner_that_forgets_a_term_it_granted() {
     is_asserted_first(Plant::TermsForgotten, "was granted, and");
 }
 

@@ -76,7 +76,7 @@ struct Tally {
 }
 
 #[test]
-fn no_client_keeps_a_stale_value() {
+fn no_client_side_cache_keeps_a_stale_value() {
     log_if_asked();
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let count = number("REDYNAMO_SEEDS").unwrap_or(SEEDS);

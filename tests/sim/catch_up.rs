@@ -237,7 +237,7 @@ fn a_rolled_back_node_joins_quorums_only_after_learning_the_current_layout() {
 
 /// Only a stand-in still has the writes that it accepted for the removed owner.
 #[test]
-fn a_wiped_last_owner_joins_quorums_only_after_contacting_all_members() {
+fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_members() {
     simulate(async {
         let cluster = Cluster::of(config(4, 2, 1), 1).await;
         let world = &cluster.world;

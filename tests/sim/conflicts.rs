@@ -16,7 +16,7 @@ use super::simulate;
 /// A successor claims its term once no large write is reported. If the report paused between two attempts of a write, the
 /// successor would depose its coordinator.
 #[test]
-fn a_large_write_is_reported_as_in_progress_until_its_conflict_is_resolved() {
+fn a_large_write_stays_reported_as_in_progress_while_it_is_retried_after_a_conflict() {
     simulate(async {
         let mut config = config(3, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);

@@ -84,12 +84,12 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
 }
 
 #[test]
-fn scans_and_no_ops_on_a_deposed_coordinator_see_the_successors_write() {
+fn scans_and_no_op_writes_on_a_deposed_coordinator_see_the_new_coordinators_write() {
     see_the_successor(answer_when_deposed);
 }
 
 #[test]
-fn scans_and_no_ops_on_a_fenced_out_coordinator_see_the_successors_commit() {
+fn scans_and_no_op_writes_on_an_old_coordinator_see_commits_made_after_the_new_fence() {
     see_the_successor(answer_when_fenced_out);
 }
 

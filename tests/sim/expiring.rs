@@ -214,7 +214,7 @@ fn persist_and_wipe(wiped: usize) {
 
 /// The simulator counts keys only when none is about to expire. Node clocks may be far ahead of simulated time by then.
 #[test]
-fn simulator_checks_evaluate_expiry_with_the_node_clocks() {
+fn the_checker_judges_key_expiry_by_skewed_node_clocks_rather_than_simulated_time() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         (0..3).for_each(|at| world.set_clock(at, 3_600_000));

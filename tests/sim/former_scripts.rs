@@ -32,7 +32,7 @@ fn is_unknown(reply: &Reply) -> bool {
 }
 
 #[test]
-fn a_resent_write_returns_unknown_on_every_node_and_is_not_applied_again() {
+fn a_resent_unfenced_write_reports_an_unknown_outcome_and_is_not_applied_again() {
     simulate(async {
         let world = started(unfenced(3, 3, 8), 1).await;
         let key = coordinated_by(&world, 0).next().unwrap();
@@ -65,7 +65,7 @@ fn a_resent_write_returns_unknown_on_every_node_and_is_not_applied_again() {
 }
 
 #[test]
-fn script_failover_requests_from_older_peers_are_acknowledged_but_not_run() {
+fn a_script_that_an_older_peer_registers_for_failover_is_acknowledged_but_not_run() {
     simulate(async {
         let world = started(unfenced(2, 2, 8), 1).await;
         let node = world.node(0).unwrap().0;

@@ -276,7 +276,7 @@ fn a_sync_of_large_values_that_span_several_pages_loses_none() {
 /// The stand-in holds fields that the owners have replaced. Each pull gets them all, in small pages, and so takes longer than
 /// the first timeout.
 #[test]
-fn handoff_completes_even_if_the_transfer_outlasts_the_first_timeout() {
+fn handoff_completes_even_if_the_transfer_takes_longer_than_its_initial_request_timeout() {
     simulate(async {
         let mut config = config(4, 3, 1);
         config.options.sync_interval = Duration::from_secs(3_600);

@@ -432,7 +432,7 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
 }
 
 #[test]
-fn a_delayed_forwarded_write_is_refused_after_its_retry() {
+fn the_first_attempt_of_a_write_is_refused_if_it_arrives_after_the_retry() {
     check(
         3,
         &[Bug::AttemptNotSuperseded, Bug::AttemptUnderAnyTerm],
@@ -441,7 +441,7 @@ fn a_delayed_forwarded_write_is_refused_after_its_retry() {
 }
 
 #[test]
-fn a_delayed_forwarded_write_is_refused_after_its_retry_if_w_equals_n() {
+fn the_first_attempt_of_a_write_is_refused_after_the_retry_even_if_w_equals_n() {
     check(3, &[Bug::AttemptUnderAnyTerm], async |rig| {
         (0..3).for_each(|at| {
             rig.world
@@ -491,7 +491,7 @@ fn a_multi_key_write_completes_if_its_node_dies_after_applying_one_part() {
 }
 
 #[test]
-fn commands_blocked_by_an_in_doubt_commit_time_out_despite_large_commands() {
+fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless() {
     check(8, &[], async |rig| {
         let world = &rig.world;
         let partition = |key: &String| world.config.partitions.of_key(key.as_bytes());

@@ -70,7 +70,7 @@ async fn run(world: Arc<World>, args: Arguments) -> Reply {
 }
 
 #[test]
-fn a_large_write_that_outlasts_many_timeouts_succeeds_and_blocks_no_other() {
+fn a_large_write_lasting_ten_peer_timeouts_succeeds_without_blocking_small_writes() {
     for seed in 0..3 {
         simulate(async {
             let (world, key, small) = slow_cluster(seed).await;
@@ -91,7 +91,7 @@ fn a_large_write_that_outlasts_many_timeouts_succeeds_and_blocks_no_other() {
 }
 
 #[test]
-fn a_large_write_is_acknowledged_while_small_ones_replace_it() {
+fn a_large_write_succeeds_despite_continuous_small_writes_to_the_same_key() {
     simulate(async {
         let (world, key, _) = slow_cluster(0).await;
         let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));

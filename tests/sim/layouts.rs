@@ -259,7 +259,7 @@ fn one_of_two_concurrent_layout_changes_applies_and_the_other_stays_staged() {
 }
 
 #[test]
-fn a_dead_node_is_replaced_in_one_step() {
+fn replacing_a_dead_node_moves_exactly_its_partitions_to_the_replacement() {
     simulate(async {
         let mut config = with_spares(4, 1);
         config.options.joins_staged = true;
@@ -333,7 +333,7 @@ fn a_layout_change_completes_despite_crashes_at_random_points() {
 
 /// No node is ready while all wait for the lost one, so a node that is not ready must accept the removal.
 #[test]
-fn nodes_that_are_not_ready_can_remove_the_dead_member_they_wait_for() {
+fn a_dead_member_can_be_removed_even_while_its_absence_keeps_all_nodes_unready() {
     simulate(async {
         let world = started(with_spares(3, 0), 8).await;
         write(&world, 1).await;

@@ -148,7 +148,7 @@ fn a_takeover_waits_for_lease_expiry_only_if_the_holder_is_unreachable() {
 
 /// A restarted owner may have lost terms while keeping rows written under them.
 #[test]
-fn no_lease_is_requested_from_a_restarted_owner_before_syncing_from_it() {
+fn a_coordinator_syncs_from_a_restarted_owner_before_asking_it_for_a_read_lease() {
     simulate(async {
         let cluster = leased(config(3, 3, 1), None, 100).await;
         let (leases, owner) = (

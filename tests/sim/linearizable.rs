@@ -73,7 +73,7 @@ fn an_in_doubt_write_may_apply_at_most_once_and_a_refused_write_never() {
 }
 
 #[test]
-fn a_write_of_unknown_outcome_must_apply_before_the_next_reply_or_never() {
+fn the_checker_rejects_an_unknown_outcome_write_that_applies_after_a_later_command() {
     assert_only("1 INCR = ?; 10 GET = nil; 20 GET = 1", "OPEN", "UNKNOWN");
     assert_only("1 INCR = UNKNOWN; ? GET = nil; 20 GET = 1", "5", "10");
     assert_only("1 INCR = UNKNOWN; 10 GET = ?; 20 GET = 1", "REFUSED", "nil");

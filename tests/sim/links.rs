@@ -109,7 +109,7 @@ fn count_beside(plant: Option<Plant>) -> Counted {
 
 /// Both ends of a broken link act as coordinator until they learn from the third node that the other is alive.
 #[test]
-fn a_coordinator_creates_siblings_only_if_it_ignores_being_deposed() {
+fn sequential_sets_across_a_broken_link_create_siblings_only_with_an_injected_bug() {
     let is_replaced = |plant| {
         simulate(async {
             let (world, owners) = three(1, plant).await;

@@ -227,7 +227,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
 }
 
 #[test]
-fn a_new_node_learned_by_gossip_during_its_handshake_is_admitted() {
+fn a_joining_node_is_admitted_even_if_gossip_announces_it_during_its_handshake() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         let here = node(&world, 0);
@@ -247,7 +247,7 @@ fn a_new_node_learned_by_gossip_during_its_handshake_is_admitted() {
 }
 
 #[test]
-fn a_node_name_can_be_reused_only_if_no_member_reaches_its_holder() {
+fn a_new_node_may_take_a_members_name_only_if_no_node_can_reach_that_member() {
     simulate(async {
         let world = started(config(3, 3, 4), 1).await;
         sleep(Duration::from_secs(5)).await;

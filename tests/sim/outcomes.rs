@@ -41,7 +41,7 @@ fn a_script_error_is_not_mistaken_for_a_coordinator_timeout() {
 }
 
 #[test]
-fn sort_fails_when_a_weight_cannot_be_read_and_skips_one_of_another_type() {
+fn sort_by_fails_on_an_unreachable_weight_key_but_ignores_one_of_the_wrong_type() {
     simulate(async {
         let world = started(config(3, 1, 8), 1).await;
         let mut here = coordinated_by(&world, 0);
@@ -65,7 +65,7 @@ fn sort_fails_when_a_weight_cannot_be_read_and_skips_one_of_another_type() {
 }
 
 #[test]
-fn typed_outcomes_are_sent_only_to_peers_that_support_them() {
+fn a_forwarded_commands_reply_has_an_outcome_code_only_if_the_peer_supports_it() {
     simulate(async {
         let world = started(config(3, 3, 8), 1).await;
         let node = world.node(0).unwrap().0;

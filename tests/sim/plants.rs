@@ -151,7 +151,7 @@ fn scenarios_fail_with_their_injected_bug_and_pass_without_it() {
 }
 
 #[test]
-fn random_seeds_show_every_injected_bug_that_has_no_scripted_scenario() {
+fn random_seeds_detect_every_injected_bug_that_has_no_scripted_scenario() {
     check_all(|plant| matches!(proof(plant), Proof::Search).then(|| search_suited(plant)));
 }
 
@@ -170,7 +170,7 @@ mod long {
     /// Uses the seeds of an ordinary run, which include large and slow clusters.
     #[test]
     #[ignore = "long: hundreds of seeds"]
-    fn the_first_thousand_seeds_show_every_injected_bug_without_a_scenario() {
+    fn the_first_thousand_seeds_detect_every_injected_bug_that_has_no_scripted_scenario() {
         check_all(|plant| {
             let seeds = search::ordinary(plant);
             matches!(proof(plant), Proof::Search).then(|| search::find(plant, seeds))

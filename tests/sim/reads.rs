@@ -195,7 +195,7 @@ fn answers_although_a_removed_write_arrives(
 }
 
 #[test]
-fn a_deleted_value_that_arrives_during_a_quorum_read_is_not_returned() {
+fn a_late_replicated_write_does_not_resurrect_a_deleted_key_during_a_quorum_read() {
     for quorum in [STRICT, SLOPPY] {
         let writes = (&[][..], &[][..], "SET k old", "DEL k");
         answers_although_a_removed_write_arrives(writes, quorum, "GET k", &Reply::Nil);
@@ -203,7 +203,7 @@ fn a_deleted_value_that_arrives_during_a_quorum_read_is_not_returned() {
 }
 
 #[test]
-fn a_write_ignores_a_deleted_value_that_arrives_during_its_quorum_read() {
+fn read_modify_write_commands_ignore_a_late_replicated_value_of_a_deleted_key() {
     let writes = (&[][..], &[][..], "SET k old", "DEL k");
     for (command, expected) in [
         ("GETSET k new", Reply::Nil),
@@ -215,14 +215,14 @@ fn a_write_ignores_a_deleted_value_that_arrives_during_its_quorum_read() {
 }
 
 #[test]
-fn a_removed_set_member_that_arrives_during_a_quorum_read_is_not_returned() {
+fn a_late_replicated_sadd_does_not_resurrect_a_removed_member_during_a_quorum_read() {
     let writes = (&["SADD k stays"][..], &[][..], "SADD k old", "SREM k old");
     answers_although_a_removed_write_arrives(writes, STRICT, "SISMEMBER k old", &Reply::Int(0));
 }
 
 /// The coordinator lacks an element, so it syncs the list with a peer. The already popped element arrives during that sync.
 #[test]
-fn a_popped_element_that_arrives_during_a_list_sync_is_not_popped_again() {
+fn a_late_replicated_push_does_not_resurrect_a_popped_element_during_a_list_sync() {
     let writes = (&[][..], &["RPUSH k next"][..], "LPUSH k old", "LPOP k");
     for command in ["LPOP k", "LINDEX k 0"] {
         answers_although_a_removed_write_arrives(writes, STRICT, command, &bulk("next"));

@@ -101,7 +101,7 @@ fn a_dead_member_can_be_removed_although_a_staged_layout_gives_it_all_partitions
 /// The removed node can neither finish its transfer nor wait for a source. A busy loop would stop simulated time, so another
 /// thread enforces the timeout.
 #[test]
-fn a_removed_node_with_no_transfer_source_does_not_busy_loop() {
+fn a_removed_node_does_not_busy_loop_when_it_has_no_peer_to_fetch_a_partition_from() {
     let scenario = async {
         let world = started(config(2, 1, 1), 1).await;
         let owner = world.owners(Partition(0))[0];

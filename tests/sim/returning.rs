@@ -49,7 +49,7 @@ fn a_restarting_node_does_not_depose_the_coordinators_of_other_partitions() {
 }
 
 #[test]
-fn no_write_needs_conflict_resolution_when_its_coordinator_rejoins() {
+fn no_write_is_retried_while_a_restarted_node_resumes_coordinating() {
     for seed in 0..20 {
         simulate(async {
             let world = started(config(3, 3, 4), seed).await;

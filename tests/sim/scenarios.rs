@@ -137,7 +137,7 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 }
 
 #[test]
-fn a_partially_applied_mset_returns_unknown() {
+fn a_partially_applied_unfenced_mset_reports_an_unknown_outcome() {
     simulate(async {
         let world = started(unfenced(2, 1, 8), 1).await;
         let mine = keys_of(&world, 0).next().unwrap();
@@ -156,7 +156,7 @@ fn a_partially_applied_mset_returns_unknown() {
 }
 
 #[test]
-fn a_flush_that_misses_one_node_returns_unknown() {
+fn flushdb_reports_an_unknown_outcome_if_a_sole_owner_is_unreachable() {
     simulate(async {
         let world = started(config(2, 1, 8), 2).await;
         let mine = keys_of(&world, 0).next().unwrap();
@@ -171,7 +171,7 @@ fn a_flush_that_misses_one_node_returns_unknown() {
 
 /// A read repair must contain each row once: a duplicate would delete the repaired version, and syncs would spread the loss.
 #[test]
-fn a_key_repeated_in_mget_survives_read_repair() {
+fn read_repair_does_not_delete_a_key_that_mget_names_twice() {
     simulate(async {
         let mut config = config(3, 3, 8);
         (config.options.read_quorum, config.options.sync_interval) =
@@ -239,7 +239,7 @@ fn a_trace_lists_unresponsive_and_repaired_replicas() {
 }
 
 #[test]
-fn a_rename_that_cannot_delete_its_source_returns_unknown() {
+fn an_unfenced_rename_that_cannot_delete_its_source_key_reports_an_unknown_outcome() {
     simulate(async {
         let world = started(unfenced(2, 1, 8), 3).await;
         let target = keys_of(&world, 0).next().unwrap();

@@ -548,7 +548,7 @@ fn a_key_that_del_reported_absent_stays_absent_after_failover() {
 
 /// A strict FLUSHDB with nothing to clear sends no delta, so it must have its term confirmed separately.
 #[test]
-fn flushdb_on_an_empty_deposed_coordinator_returns_unknown() {
+fn flushdb_on_a_deposed_coordinator_without_keys_reports_an_unknown_outcome() {
     for seed in 0..5 {
         simulate(async {
             let mut config = config(3, 3, 1);

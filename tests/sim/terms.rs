@@ -41,7 +41,7 @@ fn a_coordinator_learns_a_later_term_from_its_peers_before_writing() {
 /// A returning owner may know a later term. The coordinator must confirm its terms with that owner, or the next strict write
 /// would return UNKNOWN.
 #[test]
-fn a_term_claimed_in_isolation_does_not_fail_a_write_after_the_network_heals() {
+fn a_strict_write_succeeds_after_an_owner_that_claimed_a_term_while_isolated_returns() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::of(config(2, 2, 1), seed).await;
@@ -102,7 +102,7 @@ fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
 
 /// The returning owner may have coordinated briefly. Learning its term only during a write would make that write return UNKNOWN.
 #[test]
-fn a_reconnected_owner_is_asked_for_its_terms_before_a_strict_write() {
+fn a_strict_write_succeeds_right_after_an_owner_with_a_later_term_reconnects() {
     for seed in 0..10 {
         simulate(async {
             let cluster = with_a_later_term_elsewhere(seed, |cluster| !sees(cluster, 0, 1)).await;
@@ -120,7 +120,7 @@ fn a_reconnected_owner_is_asked_for_its_terms_before_a_strict_write() {
 }
 
 #[test]
-fn an_interim_coordinator_reports_its_term_when_it_steps_down() {
+fn a_strict_write_succeeds_right_after_an_interim_coordinator_steps_down() {
     for seed in 0..10 {
         simulate(async {
             let cluster = with_a_later_term_elsewhere(seed, |_| true).await;
@@ -282,7 +282,7 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
 }
 
 #[test]
-fn replicas_record_the_term_of_a_write_only_if_fencing_is_disabled() {
+fn replicas_remember_the_coordinator_term_only_for_unfenced_writes() {
     for unfenced in [false, true] {
         simulate(async {
             let mut config = config(3, 3, 1);

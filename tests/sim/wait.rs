@@ -169,11 +169,11 @@ fn is_prepare(request: &StepRequest) -> bool {
 }
 
 #[test]
-fn wait_ignores_an_aborted_write() {
+fn an_aborted_write_does_not_lower_the_replica_count_of_wait() {
     assert_eq!(counts_after_an_aborted_step(false), both(2));
 }
 
 #[test]
-fn wait_ignores_an_aborted_write_while_an_owner_is_down() {
+fn an_aborted_write_does_not_lower_the_replica_count_of_wait_while_an_owner_is_down() {
     assert_eq!(counts_after_an_aborted_step(true), both(1));
 }

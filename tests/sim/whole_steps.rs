@@ -142,7 +142,7 @@ fn a_long_queue_of_msets_across_coordinators_causes_no_errors() {
 
 /// Relies on the assertion that a write never reuses a dot that one of its rows already has.
 #[test]
-fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
+fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_declare() {
     simulate(async {
         let world = &cluster(5).await;
         let keys = &five_keys(world)[..2];
@@ -382,7 +382,7 @@ fn a_coordinator_whose_disk_fails_during_a_write_loses_its_read_leases() {
 }
 
 #[test]
-fn a_node_whose_disk_has_failed_forwards_writes_under_a_new_term() {
+fn a_node_whose_disk_has_failed_still_forwards_writes_after_the_coordinator_restarts() {
     simulate(async {
         let world = &cluster(3).await;
         world.break_disk(2);

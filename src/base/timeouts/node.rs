@@ -6,7 +6,8 @@ use crate::base::limits::PART_TAKEN_WITHIN;
 
 /// How long a peer may take to return a chunk or the metadata of a backup.
 pub(crate) const BACKUP_PART: Duration = Duration::from_secs(10);
-/// How long a restore waits without progress while this node hands restored regions off to their owners.
+/// A restore pauses while this node hands restored regions off to their owners. It resumes anyway if the handoff makes no
+/// progress for this long.
 pub(crate) const RESTORE_HANDOFF: Duration = Duration::from_secs(5);
 /// How long eviction waits for peers to report how full they are. After that, it uses their previous reports.
 pub(crate) const FILL_REPORT: Duration = Duration::from_millis(100);
@@ -37,7 +38,7 @@ pub(crate) fn loan_part(peer_timeout: Duration) -> Duration {
     peer_timeout * 5
 }
 
-/// How long one large incoming delta may delay others, which queue behind it to stay within `maxmemory`.
+/// Large incoming deltas take turns, to stay within `maxmemory`. Returns how long one of them may keep the next waiting.
 pub(crate) fn lent_delta(peer_timeout: Duration) -> Duration {
     peer_timeout * 4
 }
@@ -47,7 +48,8 @@ pub(crate) fn patch_in_flight(peer_timeout: Duration) -> Duration {
     peer_timeout / 10
 }
 
-/// The interval at which a node reports the progress of large commands and transfers to its peers. Shorter ones are not reported.
+/// The interval at which a node reports the progress of large commands and transfers to its peers. Work that finishes within one
+/// interval is not reported.
 pub(crate) fn progress_report(peer_timeout: Duration) -> Duration {
     peer_timeout / 4
 }

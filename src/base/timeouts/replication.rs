@@ -23,9 +23,10 @@ const fn times(count: u32) -> PeerTimeouts {
 
 // Time limits of reads and unfenced writes
 
-/// For this long after the set of live nodes or owners changes, a command waits for further changes instead of failing.
+/// For this long after the set of live nodes or owners changes, the cluster view may still be settling. A command that cannot run
+/// therefore waits for a newer view instead of failing.
 pub(crate) const FRESH_VIEW: PeerTimeouts = QUARTER;
-/// This long before its deadline, a write stops waiting for the node's actor id to be verified.
+/// A write cannot get dots until the node's actor id is verified. It stops waiting for that this long before its deadline.
 pub(crate) const DOTS_MARGIN: PeerTimeouts = QUARTER;
 /// This long before its deadline, a write stops waiting for enough replicas or for its coordinator to catch up.
 pub(crate) const TAKEOVER_MARGIN: PeerTimeouts = HALF;
@@ -37,11 +38,12 @@ pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
 pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.
 pub(crate) const ABANDONED_WRITE: PeerTimeouts = times(10);
-/// How long a node remembers that it discarded a value written by a deposed coordinator.
+/// How long a node remembers that it discarded a deposed coordinator's write, so that it can tell that write from one that took
+/// effect and was overwritten.
 pub(crate) const REMOVED_VALUES_KEPT: Duration = Duration::from_secs(60);
 /// The shortest delay before a hedged read. Asking a second peer takes about as long.
 pub(crate) const LEAST_HEDGE: Duration = Duration::from_millis(1);
-/// How long writes wait for eviction. A store may take ten seconds to begin a compaction.
+/// How long writes wait for eviction to free space. Disk space is freed only by compaction, which may take ten seconds to begin.
 pub(crate) const CREDIT_WAIT: Duration = Duration::from_secs(15);
 /// How long `WAITAOF` without a timeout waits for this node's disk.
 pub(crate) const LOCAL_SYNC: PeerTimeouts = times(10);
@@ -67,7 +69,8 @@ pub(crate) const HANDOVER: Duration = Duration::from_secs(300);
 pub(crate) const LOCK_ALL: PeerTimeouts = times(15);
 /// How long owners keep the reply to a forwarded write, in case it is resent: twice the command timeout, [`STEP`].
 pub(crate) const REPLIES_KEPT: PeerTimeouts = times(10);
-/// How long a node tries to learn whether a step committed: the command timeout, [`STEP`], less one failed call.
+/// How long a node tries to learn whether a step committed: the command timeout, [`STEP`], minus one peer timeout for a failed
+/// call.
 pub(crate) const OUTCOME: PeerTimeouts = times(4);
 /// How long a command waits for key locks, a coordinator takeover or the outcome of its commit.
 pub(crate) const STEP: PeerTimeouts = times(5);
@@ -98,9 +101,9 @@ pub(crate) const CLEAR_CALL: PeerTimeouts = PeerTimeouts(CLEAR_START.0 + CLEAR.0
 pub(crate) const CLEAR_START: PeerTimeouts = times(5);
 /// How long emptying regions may take. Owners acknowledge it after all earlier writes, and a late reply is better than `UNKNOWN`.
 pub(crate) const CLEAR: PeerTimeouts = times(15);
-/// The initial backoff before a request to empty regions is sent again.
+/// The initial delay before `FLUSHDB` or `FLUSHALL` resends a failed request.
 pub(crate) const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
-/// The limit of an anti-entropy request, and of a catch-up that a command waits for.
+/// The timeout of an anti-entropy request, and the longest time that a command waits for this node to catch up.
 pub(crate) const PULL: PeerTimeouts = times(5);
 /// The cluster counts as fully repaired once all members have been up for this long and no stand-in is known to hold data.
 pub(crate) const HEALED_AFTER: Duration = Duration::from_secs(30);
@@ -121,7 +124,7 @@ pub(crate) const REQUEUE_BACKOFF: (Duration, Duration) =
 
 // Time limits of `MONITOR` and client-side caching
 
-/// How long a reply waits until the peer has received earlier `MONITOR` lines.
+/// The longest that a response to a peer is delayed so that earlier `MONITOR` lines reach that peer first.
 pub(crate) const MONITOR_LINES: PeerTimeouts = QUARTER;
 /// How long a client that enables tracking waits until this node has polled each peer for changed keys.
 pub(crate) const FIRST_POLLS: PeerTimeouts = times(2);

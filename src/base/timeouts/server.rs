@@ -8,9 +8,11 @@ use std::time::Duration;
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How often a client blocked by `CLIENT PAUSE` rereads the wall clock, which may have been adjusted.
 pub(crate) const PAUSE_CLOCK_CHECK: Duration = Duration::from_secs(1);
-/// The longest time for which a large batch of requests delays other large batches.
+/// Connections take turns to process large batches of requests, which limits memory use. One turn delays the others for at most
+/// this long.
 pub(crate) const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
-/// With many clients connected, how long one client's small batch of requests may delay the batches of others.
+/// With many clients connected, connections take turns even for small batches of requests. One turn delays the others for at most
+/// this long.
 pub(crate) const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
 /// How long a shutdown waits for the listeners to close.
 pub(crate) const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,11 +52,11 @@ pub(crate) const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const SETTINGS_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a scrub waits for the write-ahead log to be flushed.
 pub(crate) const SCRUB_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long threads and calls may keep using a store that has failed or is closed.
+/// How long closing a store waits for the threads and calls that still use it, before it gives up.
 pub(crate) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for the threads of a failed store.
 pub(crate) const COMMITTER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the serving threads may take to end the process after the disk has timed out.
+/// The time allowed for an orderly exit after a disk timeout. If all worker threads are still blocked then, the exit is forced.
 pub(crate) const ORDERLY_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 // Time limits of peer connections
@@ -70,7 +72,8 @@ pub(crate) const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer of version 0.2.0 may take to report its node id.
 pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The TLS handshake timeout where peer TLS is optional. Version 0.1.0 never answers TLS, and can be refused only in plaintext.
+/// How long to wait for a peer's TLS handshake before falling back to plaintext, if TLS is optional. A 0.1.0 peer never answers
+/// TLS, so only the fallback reveals that it is too old.
 pub(crate) const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a connection is still served after it stops matching the security settings.
 pub(crate) const OUTDATED_LINK_GRACE: Duration = Duration::from_secs(5);

@@ -22,7 +22,8 @@ pub(crate) struct TargetCommand {
     pub(crate) value_file: Option<File>,
     /// Whether the key is deleted first, in the same transaction as the command.
     pub(crate) replaces: bool,
-    /// The time from which a key or field that the command depends on may have expired in the target.
+    /// The earliest time at which a key or field that the command depends on may expire in the target. If the reply does not
+    /// arrive before then, the keys that the command wrote are treated as stale.
     pub(crate) valid_until: u64,
     /// Whether an error reply causes the keys to be copied again instead of being reported.
     pub(crate) recopy_on_error: bool,
@@ -86,9 +87,11 @@ fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
 struct Place {
     ops: usize,
     lane: Option<usize>,
-    /// The round-robin pass in which the latest command for this key or hash tag is sent.
+    /// The position in the sending order of the latest command for this key or hash tag. Commands are sent in numbered waves, and
+    /// a command's wave follows those of earlier commands on its keys.
     wave: usize,
-    /// The index of the last transaction for this key or hash tag on its connection, if more commands may be added to it.
+    /// The position, in the connection's send order, of the transaction to which further commands for this key or hash tag can be
+    /// added, if any.
     open: Option<usize>,
 }
 

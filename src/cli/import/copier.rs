@@ -138,7 +138,7 @@ impl<'a> Copier<'a> {
         self.collect()?;
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
-        // Record that the import created these keys before writing them to the target.
+        // Save the import state first, so that every key sent to the target is already recorded as created by this import.
         self.state.flush()?;
         if !ops.is_empty() && !self.job.options.dry_run {
             self.sent = Some(self.target.send(ops)?);

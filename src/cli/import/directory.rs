@@ -23,7 +23,8 @@ pub(crate) struct ImportIdentity {
     pub(crate) cluster_id: String,
     /// A description of the source, with its hash slots or file sizes, and of the key filter.
     pub(crate) source: String,
-    /// Whether `--skip` was used. Changes to skipped keys are discarded, so a resumed run cannot replace those keys.
+    /// Whether `--skip` was used to keep the target's existing keys. A resumed import cannot switch to replacing them, because
+    /// the source's changes to those keys were discarded.
     pub(crate) skips: bool,
 }
 

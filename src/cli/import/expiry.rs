@@ -16,7 +16,8 @@ use crate::base::num::parse_i64;
 use crate::cli::client::{int, items, text};
 use crate::resp::Reply;
 
-/// The offset added to expiry times during an AOF replay: about 1,100 years in ms. A hash field's expiry may not exceed 2^46.
+/// Added to expiry times during an AOF replay, so that no key expires before the replay ends. It is about 1,100 years in ms,
+/// which keeps the result below the limit of 2^46 for a hash field's expiry.
 const POSTPONED_BY: u64 = 1 << 45;
 /// Expiry times after this one (in the year 2109) cannot be reached during a replay, and are left unchanged.
 const FAR: u64 = 1 << 42;
@@ -83,7 +84,8 @@ fn put_back(reply: &Reply) -> Option<String> {
 }
 
 impl Copier<'_> {
-    /// Formats an expiry time for the target, postponing it during an AOF replay.
+    /// Formats an expiry time for the target. During an AOF replay, the time is moved far into the future, so that the key does
+    /// not expire before later commands use it.
     pub(crate) fn deadline(&self, at: u64) -> Bytes {
         let at = if self.postpones && at < FAR {
             at + POSTPONED_BY
@@ -93,8 +95,9 @@ impl Copier<'_> {
         at.to_string().into()
     }
 
-    /// Rewrites a command's expiry as absolute milliseconds, and drops conditions, which a logged command has already met.
-    /// Returns the effect on expiry, and whether the time is only an estimate.
+    /// Rewrites a command's expiry as Unix milliseconds. Drops conditions such as `NX`, since the source logs a command only if
+    /// they were met. Returns the command's effect on expiry, and whether the time is an estimate because it was given as a
+    /// relative TTL.
     pub(crate) fn normalize_expiry(&self, command: &mut Args) -> Option<(Effect, bool)> {
         let (rewritten, effect, relative) = match (&command[0][..], &command[1..]) {
             (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),

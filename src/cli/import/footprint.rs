@@ -14,7 +14,8 @@ pub(crate) struct Footprint {
     pub(crate) written: usize,
     /// The data type that the command writes; `None` if it accepts any type.
     pub(crate) kind: Option<Kind>,
-    /// The index of the destination database argument of `MOVE` or `COPY`. The destination is the first of `keys`.
+    /// The index of the argument that names the destination database of `MOVE` or `COPY`. The first entry of `keys` is the key in
+    /// that database.
     pub(crate) db_argument: Option<usize>,
     /// Whether the command may access undeclared keys, as a script or `SORT` with patterns does.
     pub(crate) reads_undeclared_keys: bool,

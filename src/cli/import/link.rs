@@ -29,8 +29,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Requests the changes after offset `received`, or a snapshot. `history` is the replication id, empty on the first
-    /// connection.
+    /// Connects to the source as a Redis replica, and sends `PSYNC` for the changes after offset `received`, or for a full
+    /// snapshot if that is `None`. `history` is the source's replication id, empty on the first connection.
     pub(crate) fn open(
         job: &Job,
         primary: &mut Primary,
@@ -59,7 +59,8 @@ impl Link {
         match answer.split(' ').collect::<Vec<_>>()[..] {
             ["+CONTINUE"] if received.is_some() => {}
             ["+CONTINUE", id] if received.is_some() => id.clone_into(&mut link.history),
-            // A source that restarted empty must not erase the imported data.
+            // Refuse a full resynchronization under a new replication id: the source may have restarted empty, and copying it
+            // would erase the imported data.
             ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
                 return Err(ImportError::CannotResume(
                     "the source has a new replication id: either the import was paused for longer than the source's \
@@ -127,7 +128,8 @@ impl Link {
             .begin(ImportStage::Receiving, length.unwrap_or(0));
         let (mut file, mut done, mut tail) = (File::create(path)?, 0, Vec::new());
         let mark_length = mark.map_or(0, <[u8]>::len);
-        // The source sends nothing after the EOF marker until it receives an acknowledgement.
+        // Read until the announced length or the EOF marker. Checking the last bytes received is enough to find the marker,
+        // because the source sends nothing after it until it gets an acknowledgement.
         while length != Some(done) && mark != Some(&tail) {
             job.check_abort()?;
             let bytes = match self.connection.input.fill_buf() {

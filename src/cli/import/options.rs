@@ -100,7 +100,8 @@ impl Filter {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 
-    /// Maps a source database to its target. Returns `None` if another database maps there, since databases are never merged.
+    /// Returns the target database for source database `db`. Returns `None` if another source database is mapped to that target,
+    /// because an import never merges databases.
     pub(crate) fn target_db(&self, db: u64) -> Option<u64> {
         let target = self
             .moved

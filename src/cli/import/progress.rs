@@ -38,7 +38,7 @@ pub struct ImportProgress {
     /// The checkpoint that was saved last.
     pub at: Checkpoint,
     pub(crate) spool: Option<Arc<Spool>>,
-    /// Whether keys with an unknown write outcome are waiting for a target node to come back up.
+    /// Whether some keys had a write with an unknown outcome. The import corrects them once all target nodes are up again.
     pub(crate) has_suspects: bool,
 }
 
@@ -48,7 +48,7 @@ impl ImportProgress {
     }
 }
 
-/// The processed and total bytes of each primary in one import stage.
+/// The progress of one import stage, as (bytes processed, total bytes) for each source Redis primary.
 #[derive(Default)]
 struct StageTally(Vec<(u64, u64)>);
 

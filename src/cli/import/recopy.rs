@@ -65,7 +65,8 @@ impl Copier<'_> {
     /// Copies stale keys again, and corrects inexact expiry times and consumer group counters.
     pub(crate) fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
         let with_expiry = primary.is_before_7();
-        // On a server without streams, XINFO would abort the transaction. TYPE is a harmless substitute.
+        // A source without streams rejects `XINFO`, which would abort the transaction that fetches the key. Send `TYPE` as a
+        // placeholder instead.
         let groups = if primary.has_streams() {
             args!["XINFO", "GROUPS"]
         } else {

@@ -86,7 +86,8 @@ impl Replay<'_, '_, '_> {
     fn command(&mut self, command: Args) -> Result<()> {
         let copier = &mut *self.copier;
         match (&command[0][..], &command[1..]) {
-            // Redis replicates PFCOUNT only to update its cached estimate, and PFDEBUG only to change an encoding.
+            // Skip commands that change no value. Redis replicates `PFCOUNT` only to update its cached estimate, and `PFDEBUG`
+            // only to change an encoding.
             (
                 b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT"
                 | b"PFDEBUG",
@@ -147,7 +148,8 @@ impl Replay<'_, '_, '_> {
         Ok(self.copier.state.note(name)?.unwrap_or_default())
     }
 
-    /// Returns whether the target's copy of a key matches the source as of just before the current command.
+    /// Returns whether the current command can be replayed on the target's copy of a key: the copy must reflect all earlier
+    /// commands, but not this one.
     fn is_in_step(&self, name: &Name, note: Note) -> Result<bool> {
         let is_due = self.offset > self.sent_before && self.offset > note.copied_at;
         Ok(self.primary.is_none() || (is_due && !self.copier.state.has(Table::Stale, name)?))
@@ -167,7 +169,8 @@ impl Replay<'_, '_, '_> {
         Ok(())
     }
 
-    /// Returns the target key if the current command can overwrite it directly.
+    /// Returns the key's name in the target, for the current command to overwrite. Returns `None` if the key is not imported, or
+    /// if its copy does not match the source just before this command and must be copied again.
     fn overwritable(&mut self, key: &Bytes) -> Result<Option<Name>> {
         let Some(name) = self.copier.place(self.copier.at.db, key)? else {
             return Ok(None);
@@ -242,7 +245,8 @@ impl Replay<'_, '_, '_> {
             .kind
             .is_some_and(|kind| !self.copier.job.options.filter.takes_kind(kind))
         {
-            // A command on a type that is filtered out may still overwrite an imported key.
+            // The import filter excludes this command's data type, so it is not replayed. If it overwrites its destination key,
+            // delete that key from the target, where it may hold a value of an imported type.
             let overwrites = command[0] == "SET" || footprint.written < footprint.keys.len();
             return if overwrites {
                 self.delete(&footprint.keys[0].1)
@@ -260,7 +264,8 @@ impl Replay<'_, '_, '_> {
             command[at] = keys[0].0.db.to_string().into();
         }
         let live = self.primary.is_some();
-        // Redis 7.0 does not replicate a consumer group's count of entries read.
+        // Mark the key as possibly different from the source if replaying cannot reproduce it exactly. Redis 7.0 replicates group
+        // reads as `XCLAIM`, without the group's count of entries read.
         let inexact = live && (estimated || command[0] == "XCLAIM");
         let before = self.track(&keys, footprint.written, effect, inexact)?;
         let ignores_fields =
@@ -303,7 +308,8 @@ impl Replay<'_, '_, '_> {
                 continue;
             };
             if self.copier.is_existing(&name)? {
-                // A command like EXPIRE refers to a source key that was not imported, so it must not change the target's own key.
+                // The target had this key before the import. Only a command that can create the key may replace it. Others, such
+                // as `EXPIRE`, refer to the source's value, which was not imported, and are skipped.
                 let creates = writes && (several || footprint.kind.is_some() || live && !by_type);
                 if !creates || too_long && !live || self.copier.claim(&name)? == KeyClaim::Denied {
                     replayable = false;
@@ -318,7 +324,8 @@ impl Replay<'_, '_, '_> {
             let note = self.note(&name)?;
             replayable &= self.is_in_step(&name, note)?;
             if live && several {
-                // A multi-key command must not propagate a possibly incorrect value to another key.
+                // Do not replay a multi-key command if this key may differ from the source, since the command could copy the
+                // wrong value to another key.
                 replayable &= note.inexact_until < self.offset
                     && !self.copier.state.has(Table::Suspect, &name)?;
             }
@@ -339,7 +346,8 @@ impl Replay<'_, '_, '_> {
         Ok(None)
     }
 
-    /// Updates the import state of the keys that a command writes. Returns the earliest previous expiry times among `keys`.
+    /// Records the expiry times that a replayed command leaves on the keys that it writes, which are the first `written` of
+    /// `keys`. Returns the earliest key expiry and field expiry that any of `keys` had before the command.
     fn track(
         &mut self,
         keys: &[(Name, Note)],
@@ -347,7 +355,8 @@ impl Replay<'_, '_, '_> {
         effect: Effect,
         inexact: bool,
     ) -> Result<Note> {
-        // RENAME and COPY carry expiry times over, so assume the earliest. At worst, a key is copied again needlessly.
+        // `RENAME` and `COPY` transfer expiry times between keys, so assume the earliest one among the command's keys. If that is
+        // too early, the import merely copies the key from the source again.
         let before = keys.iter().fold(keys[0].1, |earliest, (_, note)| Note {
             deadline: earliest.deadline.min(note.deadline),
             field_deadline: earliest.field_deadline.min(note.field_deadline),

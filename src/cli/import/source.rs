@@ -211,7 +211,7 @@ impl Primary {
     }
 
     pub(crate) fn offset_in(&self, info: &str, history: &str) -> Result<u64> {
-        // After a restart or a failover, the same offset may stand for other changes.
+        // Offsets are comparable only under the same replication id, which changes when the source restarts or fails over.
         if info_field(info, "master_replid").is_some_and(|id| id != history) {
             return Err(self.unavailable("its replication id has changed"));
         }

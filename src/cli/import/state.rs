@@ -34,7 +34,8 @@ pub enum Table {
     Inexact = 4,
     /// Function libraries that the import has loaded.
     Libraries = 5,
-    /// The expiry times and copy offset ([`Note`]) of each key that expires or has changed since the snapshot.
+    /// A [`Note`] for each key that expires or has changed since the snapshot: its expiry times, and the replication offset up to
+    /// which the target has its changes.
     Notes = 6,
     /// The names of the snapshot's keys, packed many per row.
     Ledger = 7,
@@ -51,9 +52,10 @@ pub struct Note {
     pub(crate) deadline: u64,
     /// No hash field of the key expires before this time.
     pub(crate) field_deadline: u64,
-    /// The target's copy already has all changes up to this offset.
+    /// The source's replication offset when the key was copied. Commands up to this offset are already reflected in the copy.
     pub(crate) copied_at: u64,
-    /// Up to this replication offset, the key's expiry and consumer group counters may differ from the source's.
+    /// Until the import has passed this replication offset, the key's expiry and consumer group counters in the target may differ
+    /// from those in the source.
     pub(crate) inexact_until: u64,
 }
 

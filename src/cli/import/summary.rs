@@ -19,7 +19,7 @@ const EXAMPLE_LENGTH: usize = 80;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeftOut {
     Nothing,
-    /// Only keys that already existed in the target, as `--skip` requested.
+    /// The import omitted only keys that already existed in the target, as `--skip` requested.
     Skipped,
     /// Data that could not be imported.
     Data,

@@ -83,7 +83,8 @@ impl Copier<'_> {
         };
         if note != Note::default() && (self.job.is_live() || self.postpones) {
             if self.is_first_pass {
-                // Buffering the key's state is safe: a snapshot has each key once, and a resumed run rewrites unsaved keys.
+                // Saving the key's import state can be deferred: the key does not occur again in the snapshot, and a resumed
+                // import copies it again if the state was not saved.
                 self.state.defer_note(name, note)?;
             } else {
                 self.state.set_note(name, note)?;
@@ -92,7 +93,8 @@ impl Copier<'_> {
         Ok(true)
     }
 
-    /// Deletes the target's copy of an omitted key. The key is recorded as expired, so a later change to it triggers a full copy.
+    /// Skips importing a key, and deletes any copy of it from the target. The import state lists the key as expired, so that a
+    /// later command on it causes the whole key to be copied from the source.
     pub(crate) fn leave_out(&mut self, name: &Name, copied_at: u64) -> Result<()> {
         self.write_absent(name, 0, copied_at)
     }

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn offset_equals_bytes_consumed_even_in_a_corrupt_log() {
+    fn command_reader_offset_equals_the_bytes_consumed_even_for_corrupt_input() {
         let mut rng = Rng::new(1);
         for _ in 0..5000 {
             let mut log = LOGGED.repeat(3);

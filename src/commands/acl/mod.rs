@@ -140,7 +140,7 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
 
 /// Checks that the new rules fit within `maxmemory`. Revoking rights is always allowed.
 fn check_room(users: &Users, name: &Bytes, rules: &[Bytes]) -> Result<(), NoHeadroom> {
-    // Only rules that add a password, pattern, selector or command can accumulate.
+    // An existing user needs more memory only if a rule adds a password, pattern, selector or command. Otherwise skip the check.
     let adds = |rule: &Bytes| rule.first().is_some_and(|first| b">#~%&(+".contains(first));
     if users.get(name).is_some() && !rules.iter().any(adds) {
         return Ok(());

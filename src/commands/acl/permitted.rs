@@ -137,7 +137,8 @@ impl Permitted {
     }
 
     pub(crate) fn intersection(&self, other: &Permitted) -> Permitted {
-        // Start from the set that is not based on `+@all`, if any, because `+@all` also permits commands of future versions.
+        // If only one set is based on `+@all`, start from the other. Otherwise the intersection would permit commands added in
+        // future versions, which only one set permits.
         let mut both = if self.from_all && !other.from_all {
             other.clone()
         } else {

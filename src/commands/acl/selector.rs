@@ -176,7 +176,7 @@ impl Selector {
     /// Checks that the selector permits `call` in `db`.
     pub(crate) fn check(&self, call: &Call, needs: &Needs, db: Db) -> Result<(), Denial> {
         let denied = |reason, at| Denial::new(reason, needs.command, call.args, at);
-        // The command wrapped by a prefix such as `DYNAMO.WITH` is checked separately.
+        // Skip the database check for a prefix such as `DYNAMO.WITH`. The command that it wraps is checked separately.
         let is_prefix = matches!(call.spec.run, Handler::Prefix(_));
         if let Some(databases) = self.databases.as_ref().filter(|_| !is_prefix) {
             check_databases(databases, call, needs.uses_db.then_some(db))

@@ -265,7 +265,8 @@ impl User {
             let mut selector = Selector::new(false);
             for rule in rules {
                 match (selector.apply(rule), rule) {
-                    // Keep rules with unknown names, except `-@category`: an unknown category may include known commands.
+                    // Keep a rule that names an unknown command or category. An unknown `-@category` is an error instead, because
+                    // it may be meant to deny commands that this node does know.
                     (Err(RuleError::Unknown), [sign, name @ ..]) if !rule.starts_with(b"-@") => {
                         selector.commands.note(*sign == b'+', name.to_vec());
                     }

@@ -142,7 +142,8 @@ impl Users {
         exists
     }
 
-    /// Sets `requirepass`. Also replaces the replicated passwords of `default`, if it has any.
+    /// Sets `requirepass`. If the user `default` has a replicated ACL record without `nopass`, the passwords in that record are
+    /// replaced too.
     pub(crate) fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;

@@ -192,7 +192,8 @@ impl Step {
             FieldOperation::Set(new, overflow) if !self.width.signed => {
                 (i128::from(new as u64), overflow)
             }
-            // Redis saturates to the maximum if `max - value` overflows 64 bits.
+            // Match a Redis quirk: a value so negative that `max - value` overflows 64 bits saturates to the maximum, not the
+            // minimum.
             FieldOperation::Set(new, Overflow::Saturate) if self.width.is_too_far_below(new) => {
                 (self.width.most(), Overflow::Saturate)
             }

@@ -40,12 +40,13 @@ pub struct TrackingOptions {
 }
 
 impl TrackingOptions {
-    /// Returns the id that currently tags the client's own writes.
+    /// Returns the id attached to this client's writes, by which client tracking tells them from other clients' writes.
     pub fn writer(&self) -> WriterId {
         WriterId::MIN.saturating_add(self.writer_number.load(Ordering::Relaxed))
     }
 
-    /// Switches to a new writer id, so that writes tagged with the old id count as another client's.
+    /// Gives the client a new writer id. Writes still tagged with the old id then count as another client's, so `NOLOOP` no
+    /// longer suppresses their invalidations.
     pub(crate) fn renew_writer(&self) {
         self.writer_number.fetch_add(1, Ordering::Relaxed);
     }

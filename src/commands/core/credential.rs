@@ -15,7 +15,7 @@ pub enum Credential {
     /// No credential, which suffices for a `nopass` user.
     Nothing,
     Password(PasswordHash),
-    /// A certificate that names the user.
+    /// A TLS client certificate that contains the user's name.
     Certificate,
 }
 

@@ -22,7 +22,7 @@ pub(crate) const BAD_FORMAT: &str = "ERR Bad data format";
 pub enum CommandError {
     /// The error message, including its code (`ERR syntax error`).
     Refused(Cow<'static, str>),
-    /// An error message with a typed cause, on which the coordinator or server can act.
+    /// An error message together with its cause, so that the coordinator or server can handle the error without parsing its text.
     Hindered(Obstacle, Cow<'static, str>),
     /// Rows could not be read or changed, through no fault of the command.
     Fault(Fault),

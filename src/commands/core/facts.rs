@@ -71,7 +71,8 @@ impl ReplicationFacts {
             .unwrap_or(0)
     }
 
-    /// Returns the replication offset minus the bytes that `follower` has not acknowledged.
+    /// Returns the replication offset to report for a Redis replica: this node's offset, minus the bytes that the replica has not
+    /// acknowledged.
     pub(crate) fn offset_of(&self, follower: &FollowerFacts) -> u64 {
         self.offset()
             .saturating_sub(follower.sent.saturating_sub(follower.acknowledged))
@@ -187,8 +188,8 @@ pub struct ClientsFacts {
     pub(crate) max: u64,
     /// Clients waiting in a blocking command.
     pub blocked: u64,
-    /// How many keys have blocked clients at this node, and how many of those have a client that
-    /// also wakes on deletion.
+    /// The number of keys with blocked clients on this node, and how many of those have a client that is also unblocked if the
+    /// key is deleted, as in `XREADGROUP`.
     pub(crate) awaited_keys: (u64, u64),
     /// Largest recent input buffer, in bytes.
     pub(crate) max_input_buffer: u64,

@@ -14,7 +14,7 @@ pub enum Mark {
     MayAddNothing,
     /// Unless it adds or removes entries, the command writes only stream metadata and consumer groups, which `WATCH` ignores.
     Bookkeeping,
-    /// The command runs over a draft and accesses all keys of the databases that it names.
+    /// The command accesses every key of the databases that it names, through a draft.
     UsesAllKeys,
     /// The client supplies a causal context that selects the versions to replace.
     NamesContext,
@@ -22,7 +22,7 @@ pub enum Mark {
     WhileSubscribed,
     /// Allowed while the node starts, although not a connection command.
     WhileStarting,
-    /// With one argument, the command logs in as `default`.
+    /// The command is `AUTH`, which logs in as the user `default` if it is given only a password.
     Authenticates,
     /// May change ACL users.
     ChangesUsers,
@@ -60,9 +60,10 @@ pub(crate) enum InMulti {
 /// What a command does when a script calls it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum InScript {
-    /// The handler runs normally.
+    /// The command runs in a script as it does outside one.
     Runs,
-    /// The handler runs, but a node that reports Redis version 7.2 rejects the `BLOCK` option.
+    /// The command runs normally, except that its `BLOCK` option is an error in a script if the node announces itself as Redis
+    /// 7.2.
     RefusesBlock,
     /// In a script, the command (`WAIT`, `WAITAOF`) returns this reply immediately instead of waiting for replicas.
     DoesNotWait(fn() -> Reply),
@@ -70,9 +71,9 @@ pub(crate) enum InScript {
     PublishesToShard,
     /// Returns the argument, or `PONG` without one.
     Echoes,
-    /// Returns the time, which is frozen during a single-partition script.
+    /// `TIME`: returns the current time, which does not advance during a single-partition script.
     Time,
-    /// `SELECT` in a script. If the script's draft does not cover the new database, the script cannot continue in that draft.
+    /// Switches the script to another database (`SELECT`). This works only if the script's draft can access that database.
     Selects,
 }
 
@@ -82,7 +83,7 @@ pub enum Secrets {
     None,
     /// All arguments from this position on.
     From(usize),
-    /// The two arguments after the keyword `AUTH`.
+    /// Hides the user name and password that follow the keyword `AUTH`.
     BehindAuth,
     /// The values of settings that are secret.
     SettingValues,

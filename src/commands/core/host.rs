@@ -151,7 +151,8 @@ pub trait Host: Send + Sync {
     /// Runs a `HOTKEYS` subcommand.
     fn hotkeys(&self, request: HotkeysRequest) -> Answer;
 
-    /// Stops the node after returning. With `now`, does not wait for replicas to catch up.
+    /// Requests a shutdown of the node, and returns without waiting for it. With `now`, the shutdown does not wait for replicas
+    /// to catch up.
     fn shutdown(&self, now: bool);
 
     /// Cancels a pending shutdown. Returns false if there is none.

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_text_match_is_not_a_known_error() {
+    fn error_text_that_merely_contains_a_known_message_is_not_parsed_as_that_error() {
         for text in [
             "ERR there is no node is on its way",
             "/mnt/there is no backup here/a: permission denied",

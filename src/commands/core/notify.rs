@@ -16,7 +16,8 @@ pub type EventNames = SmallVec<[&'static str; 2]>;
 /// Event names in order, each with the affected hash fields.
 pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
 
-/// The keyspace events of a write. `new`, `expired` and `del` are derived from the change itself.
+/// Declares which keyspace events a write command causes. `new`, `expired` and `del` need no declaration, since they are derived
+/// from how the key changed.
 #[derive(Debug, Clone, Copy)]
 pub enum Events {
     /// The event name of a command that writes a whole value. If the command deletes the key, only `del` is sent.
@@ -40,7 +41,8 @@ pub enum Events {
     Evicts,
     /// The command has no keyspace event of its own, for example because it runs as part of another command.
     Inner,
-    /// An internal command that stores another's result. It sends `del`, because only its node knows whether the key existed.
+    /// An internal command (`.FILL`) that writes another command's result to the destination key. If that deletes the key, it
+    /// publishes the `del` event itself, because only the destination's coordinator knows whether the key existed.
     StoringInner,
 }
 

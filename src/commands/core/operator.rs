@@ -109,11 +109,11 @@ pub(crate) enum Return {
 /// The scope of a manual anti-entropy run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncScope {
-    /// All partitions that this node owns, with all their replicas.
+    /// Syncs every partition that this node owns with all its other replicas.
     All,
     /// One partition, with all its replicas.
     Partition(Partition),
-    /// All partitions shared with the node of this id or name.
+    /// All partitions that both this node and the given node own. The string is that node's id or name.
     Node(String),
 }
 

@@ -167,7 +167,7 @@ mod tests {
     ];
 
     #[test]
-    fn outcome_texts_and_wire_numbers_round_trip_unchanged() {
+    fn command_outcomes_keep_the_error_texts_and_wire_codes_of_earlier_releases() {
         for ((number, outcome), text) in (0..).zip(CommandOutcome::ALL).zip(RELEASED) {
             assert_eq!((outcome.number(), &*outcome.text("SCRIPT")), (number, text));
             assert_eq!(CommandOutcome::of_number(number), Some(outcome));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn error_that_only_resembles_an_outcome_message_counts_as_a_plain_rejection() {
+    fn error_that_merely_starts_with_a_code_like_noreplicas_is_parsed_as_an_ordinary_error() {
         for text in [
             "UNKNOWN user",
             "NOREPLICAS",

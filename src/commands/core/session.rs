@@ -175,7 +175,8 @@ pub struct Session {
     pub slots_seen: Option<u64>,
     /// When the client was notified of moved slots, in milliseconds since the epoch. Cleared when it fetches the slot map.
     pub slots_noticed_ms: Option<u64>,
-    /// Whether the current request is a write whose key is used again later in the same pipeline.
+    /// Whether the current request is a write whose key a later command in the same pipeline also uses. That command may start
+    /// before this one replies.
     pub is_followed: bool,
     /// The database that `SELECT` chose.
     pub db: Db,

@@ -62,7 +62,8 @@ pub struct Spec {
     /// Tests whether a call reads keys that its arguments do not name, as `SORT` with patterns does. Such a call never runs on a
     /// single partition.
     pub(crate) reads_undeclared_keys: Option<fn(&Call) -> bool>,
-    /// A handler that runs the command directly when one draft covers all its keys, instead of as a cluster-wide request.
+    /// An alternative handler for a command that normally spans partitions or nodes. It is used when all the command's keys are
+    /// accessible in one draft.
     pub(crate) in_draft: Option<WriteFn>,
     /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
     pub(crate) no_touch: bool,
@@ -416,7 +417,8 @@ flags! {
 }
 
 impl Flags {
-    /// The flags of a command that administers a node in any state.
+    /// The flags of an administrative command that scripts may not call, and that is allowed even while the node is loading or
+    /// stale.
     pub(crate) const NODE_ADMIN: Flags = Flags::ADMIN
         .and(Flags::NOSCRIPT)
         .and(Flags::LOADING)
@@ -570,7 +572,8 @@ impl Spec {
         self
     }
 
-    /// Adds a handler that runs a cluster-wide command directly, if one draft covers all its keys.
+    /// Sets an alternative handler for a cluster-wide command. It is used when one draft covers all the command's keys: in a
+    /// transaction, in a script, or on a node that has all keys.
     pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(run);
         self

@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    /// Returns whether the node begins with a literal token, even inside optional brackets.
+    /// Returns whether this syntax element begins with a keyword such as `EX`, even inside optional brackets.
     fn has_token(&self) -> bool {
         match self {
             Node::Optional(all) => all
@@ -356,7 +356,7 @@ fn with_token(token: &'static str, values: Vec<Argument>) -> Argument {
     }
 }
 
-/// Wraps several arguments in a block, or returns the only one.
+/// Combines several arguments into one of type `block`. A single argument is returned unchanged.
 fn together(mut arguments: Vec<Argument>) -> Argument {
     if arguments.len() == 1 {
         arguments.remove(0)
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_values_optional_arguments_and_choices() {
+    fn command_syntax_parser_reads_required_optional_and_alternative_arguments() {
         check("", "");
         check("key value", ":key.k :value.s");
         check("[message]", "?:message.s");
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn keywords_bind_to_the_values_that_follow_them() {
+    fn command_syntax_parser_groups_a_keyword_with_the_arguments_that_follow_it() {
         check(
             "R index W name command [arg ...]",
             "R:index.i W:name.s :command.s ?*:arg.s",

@@ -235,7 +235,8 @@ pub(crate) fn encode_key(
         Kind::Stream => &[kind.tag(), Tag::STREAM_SIDE],
         _ => &[kind.tag()],
     };
-    // Scan each row type separately: a scan served from the element cache stops after the collection's last element.
+    // Scan each row type separately. A single scan could miss a stream's auxiliary rows, because a scan served from the element
+    // cache stops after the collection's last element.
     for tag in tags {
         let end = RowKey::after_tag(&head, *tag);
         let mut from = Some(RowKey::element(&head, *tag, b""));

@@ -92,7 +92,7 @@ fn restore_replaces_a_value_of_any_type_with_any_other() {
 }
 
 #[test]
-fn a_bad_payload_leaves_the_key_as_it_was() {
+fn restore_with_an_invalid_payload_leaves_the_existing_key_unchanged() {
     let mut replica = holding(&["SET k before"]);
     for (payload, error) in [
         (Bytes::from("short"), BAD_FOOTER),
@@ -156,7 +156,7 @@ fn mutated_payload_is_rejected_or_restores_a_valid_value() {
 }
 
 #[test]
-fn dump_resolves_concurrent_writes_as_reads_do() {
+fn dump_of_a_concurrently_written_key_contains_the_value_that_reads_return() {
     for (here, there, show, loses) in [
         ("SET k a", "SET k b", "GET k", true),
         ("INCR k", "INCR k", "GET k", false),

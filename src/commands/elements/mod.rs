@@ -171,7 +171,8 @@ fn draw_one(
     Ok((at < near.len()).then(|| near.swap_remove(at)))
 }
 
-/// Limits the batches of rows that a random pick reads once it has a candidate, in case many elements have expired.
+/// A random pick stops after this many batches of rows if it has found at least one live element. This bounds the work in a
+/// collection with many expired elements.
 const MAX_PAGES: usize = 64;
 
 /// Appends unexpired elements to `found`, starting at row name `from`, until `found` has at least `enough` of them.

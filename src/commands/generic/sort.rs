@@ -46,7 +46,7 @@ enum By {
 pub enum Pattern {
     /// The element itself: `#`.
     Element,
-    /// A key or hash field. The element replaces the `*` in the key name.
+    /// A pattern that names a key or hash field to look up. The element being sorted replaces the `*` in the key name.
     Key {
         /// The key name before the `*`.
         before: Bytes,
@@ -156,7 +156,8 @@ impl Sort {
         elements: Vec<Bytes>,
         weights: Option<Vec<Option<Bytes>>>,
     ) -> Result<Vec<Bytes>, CommandError> {
-        // Sets are unordered, so they are always sorted: as in Redis, `STORE` and scripts need a deterministic order.
+        // A set is sorted even with `BY nosort`, because it has no order of its own and, as in Redis, `STORE` and scripts need a
+        // deterministic result.
         let by_nothing = self.by == By::Nothing && kind != Some(Kind::Set);
         let mut elements = elements;
         if !by_nothing {
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_name_keys_and_fields_as_in_redis() {
+    fn sort_patterns_expand_to_key_and_hash_field_names_as_in_redis() {
         assert_eq!(key("w_*", b"1"), Some(("w_1".into(), None)));
         assert_eq!(
             key("a*b*->f->g", b"1"),

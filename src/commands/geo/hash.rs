@@ -264,7 +264,8 @@ impl SearchShape {
         let mut tiles: Vec<Tile> = Vec::new();
         for (east, north) in around.into_iter().filter(needed) {
             let next = tile.beside(east, north);
-            // In a very large search, neighbouring geohash cells can coincide. Skip a repeated cell, unless it is the centre.
+            // In a very large search, neighbouring geohash cells can coincide. Skip a neighbour that equals the previous
+            // neighbour, so that its members are not returned twice.
             if tiles.len() < 2 || tiles.last() != Some(&next) {
                 tiles.push(next);
             }

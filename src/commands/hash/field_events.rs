@@ -18,7 +18,7 @@ pub(super) const DELETE: Events =
 pub(super) const PERSIST: Events =
     Events::Fields(|_, became, now| smallvec![("hpersist", became.changed_fields(now))]);
 
-/// The event of a command whose arguments are pairs of a field and a value.
+/// Returns `event` with the affected field names, for a command of the form `COMMAND key field value [field value ...]`.
 fn named(event: &'static str, call: &Call) -> FieldEvents {
     smallvec![(
         event,

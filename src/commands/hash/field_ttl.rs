@@ -96,7 +96,7 @@ const fn reads_ttl(name: &'static str, run: ReadFn) -> Spec {
 const NO_FIELD: i64 = -2;
 /// The result code for a hash field without an expiry.
 const NO_END: i64 = -1;
-/// The `NX`, `XX`, `GT` or `LT` condition was not met.
+/// The result code for a hash field whose expiry was left unchanged because the `NX`, `XX`, `GT` or `LT` condition was not met.
 const REFUSED: i64 = 0;
 const DONE: i64 = 1;
 /// The field was deleted because the expiry time is in the past.
@@ -137,7 +137,8 @@ fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], Command
     Ok(named)
 }
 
-/// Parses `numfields` and returns the fields' arguments, `words` per field. `uncounted` is the error for an invalid count.
+/// Parses `numfields`, and returns the `numfields * words` arguments that follow it. Fails with the message `uncounted` if the
+/// count is invalid.
 fn counted_fields<'a>(
     rest: &mut Cursor<'a>,
     words: usize,

@@ -19,7 +19,8 @@ use crate::model::{Draft, Fault, HeldKind, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
-/// The overhead charged per row, besides its name and value. All rows of a command must fit into one peer message.
+/// The bytes added to each row's name and value when a JSON write's size is checked. The size is limited because all its rows
+/// must fit into one peer message.
 const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
 
 /// Returns whether `value`, nested at `depth`, stays within the JSON nesting limit.

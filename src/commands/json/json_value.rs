@@ -108,7 +108,9 @@ impl Json {
         printer.out
     }
 
-    /// Prints the value with whitespace. Checks the whitespace size first, because short options can produce huge output.
+    /// Formats the value with the whitespace in `spacing`. Fails beforehand if the whitespace alone would exceed the string size
+    /// limit or the free memory: it is repeated for each element and nesting level, so even short strings can produce huge
+    /// output.
     pub(crate) fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
         let white = self.white_space(spacing, 0);
         if white > MAX_STRING_BYTES {

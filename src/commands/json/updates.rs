@@ -70,7 +70,7 @@ fn calculate(
     on_integers: fn(i128, i128) -> Option<i128>,
     on_floats: fn(f64, f64) -> f64,
 ) -> Answer {
-    // A wrong operand is an error only if there is a number to change.
+    // Defer the error for an invalid operand: it is reported only if the path matches a number.
     let (path, by) = (path_at(call, 2)?, operand(call.arg(3)));
     let results = update(call, draft, path, |editor, node| {
         let Some(number) = node.shallow().as_f64() else {

@@ -107,7 +107,7 @@ const FOR_COUNTED: &Waits = &Waits {
     ..*FOR_ANY
 };
 
-/// A blocking specification that never blocks. It makes `LMPOP` try its keys in order, as `BLMPOP` does.
+/// Lets `LMPOP` reuse the logic with which `BLMPOP` tries its keys in order, but without ever blocking.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Counted::parse(call, 1).map(|_| None),
     alone: |call, at| counted_alone(call, 1, at),

@@ -95,7 +95,8 @@ proptest! {
             }
             let merged = list(one);
             prop_assert_eq!(&merged, &list(other));
-            // An element that a replica has seen but does not hold was removed by that replica.
+            // The merged list must hold the original elements that neither replica removed, and those that either replica added
+            // and kept.
             let (common, put) = (&common, &put);
             let kept = |side: usize| {
                 common.iter().chain(&put[side]).filter(move |known| had[side].contains(known)).cloned()

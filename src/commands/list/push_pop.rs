@@ -68,8 +68,8 @@ pub(super) fn pop(
     Ok(popped)
 }
 
-/// Removes elements of an opened list. A long list that loses all of them is cleared as a whole,
-/// which writes one row.
+/// Removes `elements` from the list at `key`. If that empties a long list, deletes the whole list instead, which writes one row
+/// rather than one per element.
 pub(super) fn remove(
     draft: &mut Draft,
     key: &[u8],

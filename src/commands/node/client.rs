@@ -173,7 +173,7 @@ fn no_touch(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Runs `CLIENT MAINT_NOTIFICATIONS`. Every `moving-endpoint-type` that asks for an address gets the same one.
+/// Runs `CLIENT MAINT_NOTIFICATIONS`. The internal, external, IP and FQDN values of `moving-endpoint-type` are all treated alike.
 fn maint_notifications(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let wanted = on_or_off(call.arg(2))?;
     let kind = match &call.args[3..] {

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn no_smigrated_is_sent_while_every_node_keeps_a_slot() {
+    fn no_slot_migration_notice_is_pushed_unless_a_node_loses_all_its_slots() {
         let before = cluster(&[(0, 99, 0), (100, 16383, 1)]);
         for now in [
             before.clone(),

@@ -1,4 +1,4 @@
-//! Commands about connections, this node and the cluster, as opposed to the data families.
+//! Commands that inspect or manage connections, this node and the cluster.
 
 pub mod acl;
 pub(crate) mod client;

@@ -112,8 +112,8 @@ fn master(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 
 fn masters(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let facts = host.sentinel(session);
-    // RedisInsight and StackExchange.Redis probe every server with `SENTINEL MASTERS`, and treat it as a Sentinel if the command
-    // succeeds.
+    // Unless this node is meant to act as a Sentinel, report an unknown command. RedisInsight and StackExchange.Redis probe every
+    // server with `SENTINEL MASTERS`, and treat it as a Sentinel if the command succeeds.
     if !facts.lists_names {
         return Err(unknown_command(call.args));
     }

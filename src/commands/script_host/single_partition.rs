@@ -35,7 +35,8 @@ pub struct Around<'a> {
     pub(crate) overseer: Arc<dyn Overseer>,
     /// Called after every command, even one that failed or accessed no rows.
     pub(crate) ran: &'a mut dyn FnMut(&Call, &Draft),
-    /// Called after each successful data command, while the draft can still identify that command's changes.
+    /// Called after each successful data command and before the next one, so that the callback can inspect that command's changes
+    /// in the draft.
     pub(crate) note: &'a mut dyn FnMut(&Call, &Draft),
     /// Publishes a message from the script, and returns the number of receivers.
     pub(crate) publish: &'a mut dyn FnMut(News) -> usize,
@@ -44,7 +45,7 @@ pub struct Around<'a> {
 /// Why a script was aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
-    /// The script needs a key or command that is unavailable in this draft.
+    /// The script uses a key outside the draft's regions, or a command that cannot run on a draft.
     Elsewhere,
     /// The script ran out of memory.
     Outgrown,
@@ -155,7 +156,8 @@ impl SinglePartitionRun<'_, '_, '_> {
         (self.draft.scope().covers_all() || names_its_keys()) && call.keys().all(covers)
     }
 
-    /// Runs a script's command that needs no rows, such as `PUBLISH` or `TIME`. Returns `None` if it cannot run in this draft.
+    /// Runs a command that a script calls and that accesses no keys, such as `PUBLISH` or `TIME`. Returns `None` if a
+    /// single-partition script cannot run the command.
     fn plain(&mut self, call: &Call) -> Option<Reply> {
         match call.spec.in_script {
             InScript::Publishes | InScript::PublishesToShard => {

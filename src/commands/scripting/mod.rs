@@ -126,7 +126,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
 pub enum Notice {
     /// Requests the source of the script with this SHA-1.
     Find(Bytes),
-    /// Empties the receiver's script cache.
+    /// Tells the receiving node to empty its script cache.
     ForgetScripts,
     /// Functions have changed, and must be reloaded.
     ReadFunctions,

@@ -32,7 +32,7 @@ const MAX_ENTRY_BYTES: usize = 1 << 30;
 /// Which entries a trim keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stay {
-    /// `MAXLEN`: this many of the newest entries.
+    /// `MAXLEN`: keeps this many of the newest entries.
     Last(u64),
     /// `MINID`: the entries from this id on.
     From(Id),
@@ -379,7 +379,8 @@ fn trim_singly(
     Ok(super::signed(removed))
 }
 
-/// Rounds a trim of `most` entries down to a block boundary. `before` is the number of entries already removed.
+/// Returns how many entries, up to `most`, an approximate (`~`) trim removes. As in Redis, it removes only whole blocks of
+/// `block` entries. `before` is the number of entries removed from the stream earlier.
 fn whole_blocks(before: u64, most: u64, block: u64) -> u64 {
     let end = before.saturating_add(most);
     // A block size of 0 means unlimited, so no block is ever complete.

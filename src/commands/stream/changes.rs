@@ -36,8 +36,8 @@ pub(in crate::commands) fn stream_changes(
     };
     let (before, had_parted) = log_in(former_cell)?;
     let (after, has_parted) = log_in(cell)?;
-    // Redis rejects stream counters that decrease or contradict the entries. Both can happen while a repair delivers rows one by
-    // one.
+    // The change cannot be sent incrementally if the stream's ids or counts decrease or contradict its entries, since Redis
+    // rejects that. Both can happen while a repair delivers rows one by one.
     let goes_on =
         before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
     if !goes_on || after.added < stream.len || had_parted.or(has_parted).is_some() {
@@ -167,7 +167,8 @@ impl Patcher<'_, '_> {
         };
         let text = id.to_string();
         match self.stream.pending(self.view, &group, id)? {
-            // No Redis command can make a deleted entry pending.
+            // The entry is pending but has been deleted from the stream. No Redis command can add a deleted entry to a pending
+            // list, so this change cannot be sent as commands.
             Some(_) if self.stream.entry(self.view, id)?.is_none() => return Ok(Patch::Impossible),
             Some(pending) => {
                 let [time, count] = [pending.delivered, pending.times]

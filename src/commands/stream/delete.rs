@@ -39,7 +39,7 @@ impl ReferencePolicy {
     }
 }
 
-/// A deletion policy and the consumer groups that it must check.
+/// The `KEEPREF`, `DELREF` or `ACKED` option of a stream deletion, with the consumer groups whose pending entries it must check.
 pub(super) struct References {
     policy: ReferencePolicy,
     groups: Vec<ConsumerGroup>,
@@ -87,7 +87,7 @@ impl References {
 }
 
 pub(super) fn xdel(call: &Call, draft: &mut Draft) -> Answer {
-    // The key's type is checked before the ids are parsed.
+    // Open the key before parsing the ids, so that a missing key or a wrong type takes precedence over an invalid id.
     let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
         return Ok(Reply::Int(0));
     };

@@ -133,11 +133,13 @@ pub(crate) struct ConsumerGroup {
     pub(crate) last: Id,
     /// Redis' `entries-read`: the number of entries added up to the last delivered id, if known.
     pub(crate) read: Option<i64>,
-    /// Prevents redelivery after a merge rewinds the group: each actor's entries up to the given id were already delivered.
+    /// For each writing actor, the id up to which its entries were delivered. Merging concurrent versions of the stream can move
+    /// `last` backwards; this keeps those entries from being delivered twice.
     pub(crate) passed: SmallVec<[(ActorId, Id); 0]>,
     /// No entry before this id is pending, so scans can skip the acknowledged ones.
     pub(crate) pending_from: Id,
-    /// The number of deliveries since the group's lowest pending id was last computed.
+    /// The number of entries delivered since `pending_from` was last computed. It is computed again after `RECHECK_AFTER`
+    /// deliveries.
     pub(crate) since: u64,
 }
 
@@ -192,7 +194,8 @@ impl ConsumerGroup {
                 .any(|(actor, until)| *actor == writer && id <= *until)
     }
 
-    /// Records `id`, the next entry, as the group's last delivered id, and updates `entries-read`. `len` is the stream's length.
+    /// Advances the group past the entry `id`: sets its last delivered id and updates `entries-read`. `len` is the stream's
+    /// length.
     pub(crate) fn advance(&mut self, id: Id, log: &Log, len: u64) {
         // When emulating Redis 7.2, ignore deletions between the last delivered id and `id`; 7.2 undercounts `entries-read`.
         let from = if version::is_7_2() { id } else { self.last };
@@ -223,7 +226,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Extends the lower bound of the group's pending ids to include the newly pending `id`.
+    /// Records that entry `id` has become pending, by lowering `pending_from` to it if necessary.
     pub(crate) fn hold(&mut self, id: Id) {
         self.pending_from = id.min(self.pending_from);
     }
@@ -281,7 +284,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// Merges two concurrent versions.
+    /// Merges two concurrent versions of a consumer, keeping the later of each timestamp.
     pub fn join(self, other: Consumer) -> Consumer {
         Consumer {
             seen: self.seen.max(other.seen),
@@ -408,7 +411,7 @@ mod tests {
         /// A merged consumer group skips entries that one replica both added and delivered, but never an entry that no replica
         /// could have delivered.
         #[test]
-        fn merged_group_skips_only_entries_known_to_be_delivered(
+        fn merging_consumer_group_replicas_never_marks_an_undelivered_entry_as_delivered(
             lasts in proptest::collection::vec(1u64..50, 1..4),
             parted in proptest::option::of(0u64..50),
             at in 1u64..60,

@@ -14,7 +14,8 @@ use super::id::Id;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 
-/// How many recent writers a stream's metadata lists. Concurrent versions that share none are assumed to differ from the start.
+/// How many recent writers a stream's metadata lists, for finding the entry at which two concurrent versions diverged. Versions
+/// with no writer in common are assumed to differ from the first entry.
 const WRITERS: usize = 4;
 
 /// A stream's metadata.
@@ -28,22 +29,23 @@ pub struct Log {
     pub(crate) deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
-    /// The most recent writers, oldest first.
+    /// The actors that most recently wrote to the stream, oldest first. A merge compares these lists to find where concurrent
+    /// versions diverged.
     pub(crate) writers: SmallVec<[Writer; 1]>,
 }
 
-/// Records when an actor became the stream's writer.
+/// An actor that has appended to the stream, and the stream's position when it took over from the previous writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Writer {
     pub actor: ActorId,
-    /// The stream's last id when the actor took over.
+    /// The stream's last entry id at the time when this actor became its writer.
     pub since: Id,
-    /// The number of entries added before the actor took over.
+    /// The number of entries added to the stream before this actor became its writer.
     pub added: u64,
 }
 
 impl Log {
-    /// Merges concurrent versions. Also returns the id after which their entries may have diverged.
+    /// Merges concurrent versions of a stream's metadata. Also returns the entry id after which the replicas' entries may differ.
     pub fn join(sides: &[Log]) -> (Log, Option<Id>) {
         let (first, others) = match sides {
             [] => return (Log::default(), None),
@@ -65,7 +67,7 @@ impl Log {
         let of = |id: fn(&Log) -> Id| sides.iter().map(id);
         let joined = Log {
             last: of(|side| side.last).max().unwrap_or_default(),
-            // If the stream is empty in one version, the minimum is `0-0`, and scans start at the beginning.
+            // If the stream is empty in one of the concurrent versions, `first` becomes `0-0`, so scans start at the beginning.
             first: of(|side| side.first).min().unwrap_or_default(),
             deleted: of(|side| side.deleted).max().unwrap_or_default(),
             added: sides.iter().fold(parted.1, |sum, side| {
@@ -81,14 +83,15 @@ impl Log {
         self.writers.get(at + 1).copied()
     }
 
-    /// Records `actor` as the current writer, unless it already is.
+    /// Appends `actor` to the stream's list of recent writers, unless it is already the latest.
     pub(crate) fn written_by(&mut self, actor: ActorId) {
         if self.writers.last().map(|writer| writer.actor) != Some(actor) {
             self.begin(actor);
         }
     }
 
-    /// Makes `actor` the current writer.
+    /// Appends `actor` to the stream's list of recent writers. A merge of concurrent versions uses the list to find where they
+    /// diverged.
     pub fn begin(&mut self, actor: ActorId) {
         if self.writers.len() == WRITERS {
             self.writers.remove(0);
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_independently_created_streams_reports_divergence_from_id_zero() {
+    fn merging_independently_created_streams_finds_no_common_history() {
         let [one, other] = [1, 2].map(|actor| write(&Log::default(), actor, 1..=3));
         assert_eq!(Log::join(&[one.clone(), other]).1, Some(Id::MIN));
         assert_eq!(Log::join(std::slice::from_ref(&one)), (one, None));

@@ -412,7 +412,8 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
     let most = usize::try_from(count).unwrap_or(usize::MAX);
     let mut read = || Ok::<_, Fault>(stream.scroll(view, span, way)?.take(most));
     let (counted, read, now) = (read()?, read()?, view.now());
-    // Concurrent entries can share an id, so the reply's length requires a separate scan.
+    // Count the reply's entries in a separate scan. The number of ids is not enough, because concurrently added entries can share
+    // an id.
     let count = move || {
         // Count a read error as an item; otherwise the streamed reply would end before the error and appear complete.
         counted

@@ -69,8 +69,8 @@ impl<'k> Opened<'k> {
         Ok(Some(stream))
     }
 
-    /// Opens a stream for writing. If it was written concurrently, moves its groups back to the id
-    /// at which the writers diverged.
+    /// Opens a stream for writing. If replicas wrote it concurrently, rewinds its consumer groups to the id at which they
+    /// diverged, so that no group misses an entry.
     pub(crate) fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = draft.open(key, Kind::Stream)? else {
             return Ok(None);
@@ -171,7 +171,8 @@ impl<'k> Opened<'k> {
                 },
             )?;
         }
-        // Do not recompute the first entry: another replica's earlier entries may not have arrived yet.
+        // Keep the recorded id of the stream's first entry. Recomputing it from local rows could skip earlier entries that have
+        // not arrived from another replica yet.
         self.log.begin(draft.scope().actor());
         self.put_log(draft)
     }
@@ -186,7 +187,7 @@ impl<'k> Opened<'k> {
     pub(crate) fn add(&mut self, draft: &mut Draft, id: Id, fields: &[Bytes]) -> Result<(), Fault> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
-        // Record this node as the stream's writer before updating the last id, because the record stores the previous last id.
+        // Call `written_by` before updating the last id: it records the stream's last id from before this node began to write.
         self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {

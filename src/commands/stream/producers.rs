@@ -43,7 +43,7 @@ pub(super) struct Producers<'s> {
 pub(super) struct Totals {
     pub(crate) added: u64,
     pub(crate) duplicates: u64,
-    /// The producer at which the next cleanup of expired messages begins.
+    /// The id of the producer at which the next cleanup of expired deduplication records resumes.
     sweep_from: Bytes,
 }
 
@@ -131,7 +131,8 @@ impl<'s> Producers<'s> {
     ) -> Result<Range<u64>, Fault> {
         while !places.is_empty() {
             let place = place_row(producer, places.start);
-            // One queue position can hold several messages, if both sides of a network partition wrote it.
+            // A position in the producer's deduplication queue can hold several messages, if both sides of a network partition
+            // wrote it.
             let messages = self
                 .stream
                 .sides(draft, &place, |it| Ok((Id::read(it)?, it.rest())))?;

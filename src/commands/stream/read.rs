@@ -119,7 +119,8 @@ impl<'a> Reading<'a> {
 
 const IN_READING: &str = " in XREADGROUP with GROUP option";
 
-/// Hashes all arguments except the consumer and the timeout, which do not affect whether entries are available.
+/// Hashes a blocking stream read, so that when one client finds no entries, others with the same hash need not be woken. The
+/// consumer and the timeout are left out, because they do not affect whether entries are available.
 fn question(call: &Call) -> u128 {
     let (mut hash, mut args) = (xxhash_rust::xxh3::Xxh3Default::new(), call.args.iter());
     let mut add = |arg: &Bytes| {
@@ -343,7 +344,8 @@ struct Reader<'r, 'k> {
 }
 
 impl Reader<'_, '_> {
-    /// Delivers entries that the group has not received yet, preceded by any claimed entries.
+    /// Returns entries for `XREADGROUP`: first the idle pending entries taken by the `CLAIM` option, then entries not yet
+    /// delivered to the group.
     fn deliver(&self, draft: &mut Draft) -> Result<Vec<Reply>, Fault> {
         let (stream, now) = (self.stream, draft.now());
         let mut group = self.group.clone();

@@ -7,7 +7,7 @@ use super::*;
 use crate::commands::harness::TestReplica;
 
 #[test]
-fn pending_scan_skips_acknowledged_entries_but_finds_force_claimed_ones() {
+fn xpending_skips_acknowledged_entries_but_finds_one_reclaimed_by_xclaim_force() {
     let mut replica = TestReplica::new(1);
     replica.run("XGROUP CREATE s g 0 MKSTREAM");
     for n in 1..=25 {
@@ -84,7 +84,7 @@ fn xread_streams_long_results_and_buffers_short_ones() {
         };
         let length = |reply: &Reply| match reply {
             Reply::Array(entries) => entries.len(),
-            // The announced length must match the entries delivered.
+            // A streamed reply must deliver as many entries as it announced. Adding 1,000,000 marks the result as streamed.
             Reply::Long(long) => match (long.left(), long.whole()) {
                 (left, Reply::Array(entries)) if left == entries.len() as u64 => {
                     entries.len() + 1_000_000
@@ -141,7 +141,7 @@ fn idempotency_records_expire_and_abandoned_producers_are_cleaned_up() {
 }
 
 #[test]
-fn concurrent_idempotency_records_deduplicate_and_are_later_evicted() {
+fn xadd_idmp_deduplicates_ids_from_both_merged_replicas_and_later_evicts_old_ones() {
     let [mut one, mut other] = [1, 2].map(TestReplica::new);
     let add = |side: &mut TestReplica, name: u32| side.run(&format!("XADD s IDMP p {name} * f v"));
     one.run("XADD s 1 f v");

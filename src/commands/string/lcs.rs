@@ -34,7 +34,7 @@ pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
             ("len", int_reply(table.longest())),
         ]));
     }
-    // Backtracking yields the matches in reverse order.
+    // `matches` runs from the end of the strings to their start, so reverse it to build the common subsequence.
     let parts = matches
         .iter()
         .rev()

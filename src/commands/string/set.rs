@@ -50,7 +50,7 @@ pub(crate) struct SetAll<'a> {
     pub(crate) pairs: &'a [[Bytes; 2]],
     /// True if all keys must exist (`XX`), false if none may exist (`NX`).
     pub(crate) must_exist: Option<bool>,
-    /// The expiry of all keys.
+    /// The expiry to apply to every key in `pairs`.
     pub(crate) ttl: Ttl,
 }
 
@@ -158,8 +158,8 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Bulk(text))
 }
 
-/// Writes `value` with an expiry time. A past time deletes the key instead, because a value written after its expiry time would
-/// stay visible.
+/// Sets `key` to `value`, expiring at `deadline`. If that time has passed, deletes the key instead: an expiry time hides only
+/// values written before it, so the new value would stay visible.
 fn set_until(
     draft: &mut Draft,
     key: &[u8],

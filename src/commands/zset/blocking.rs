@@ -71,7 +71,7 @@ const FOR_COUNTED: &Waits = &Waits {
     ..*FOR_ANY
 };
 
-/// A blocking specification that never blocks. It makes `ZMPOP` try its keys in order, as `BZMPOP` does.
+/// Lets `ZMPOP` use the mechanism with which `BZMPOP` tries its keys one at a time, but without blocking when all are empty.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Popping::parse(call, 1).map(|_| None),
     alone: |call, at| counted_alone(call, 1, at),

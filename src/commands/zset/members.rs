@@ -137,7 +137,8 @@ impl RankWindow {
         Ok(Reply::Long(if is_whole {
             Long::new(shape, known * each as u64, items)
         } else {
-            // Count the range by scanning it, because computing all ranks could take longer.
+            // The reply must begin with its length. Scan the range to count it, because building the rank counts of the whole
+            // sorted set could take longer.
             let counted = self.scroll(view, key, held)?;
             Long::counted(
                 shape,

@@ -277,8 +277,9 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// Parses the range and options after the key at position `at`. For commands such as `ZREVRANGEBYSCORE`, `own` fixes the
-    /// range type and direction. `ZRANGESTORE` (`stores`) always keeps the scores.
+    /// Parses the range and options after the key at position `at`. `own` is the range type and direction that the command's name
+    /// implies, as in `ZREVRANGEBYSCORE`. `stores` is set for `ZRANGESTORE`, which always keeps the scores and rejects
+    /// `WITHSCORES`.
     fn parse(
         call: &Call,
         at: usize,

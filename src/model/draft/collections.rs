@@ -19,8 +19,9 @@ use crate::base::kind::Tag;
 use crate::causality::{KeySummary, KindSummary};
 use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
-/// Deleting a collection of up to this many rows replicates tombstones for other actors' counter sums immediately. For a larger
-/// one, the sums are saved locally until all concurrent increments are known: see `replica::apply::seen`.
+/// The largest collection, in rows, whose deletion immediately replicates counter tombstones, which record how much of other
+/// actors' increments it deleted. For a larger collection, this replica saves those amounts locally until it knows all concurrent
+/// increments: see `replica::apply::seen`.
 pub(crate) const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {
@@ -63,7 +64,8 @@ impl Draft<'_> {
         data: Bytes,
         ttl: Ttl,
     ) -> Result<bool, Fault> {
-        // Recording the insertion order costs bytes per row, so only small hashes and sets, whose replies show it, record it.
+        // Record the insertion order only for small hashes and sets. It takes extra bytes in each row, and only their replies
+        // list elements in that order.
         let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
             let head_at = self.editor().locate(key)?;
             part_of(&mut self.rows.touch(head_at).parts, kind).count <= order::MOST
@@ -109,7 +111,8 @@ impl Draft<'_> {
     ) -> Result<bool, Fault> {
         let head_at = self.editor().locate(key)?;
         let row = RowKey::element(&self.rows.at(head_at).key, held.kind.tag(), &element.name);
-        // Reuse the scanned cell, unless the scan filtered out versions that expired with the key.
+        // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
+        // scan omitted versions that expired with the key.
         if held.hidden_until.is_none() && self.rows.place_of(&row).is_none() {
             self.rows.place(row.clone(), element.cell.clone());
         }
@@ -358,7 +361,8 @@ impl Draft<'_> {
                         .change(key, held.kind.tag(), &name, |edit| edit.clear_out())?;
                     reaped += 1;
                 } else if left.versions().len() < cell.versions().len() {
-                    // Even a no-op edit removes the element's expired versions, and so updates its index row.
+                    // Only some of the element's versions have expired. An empty edit suffices, because every edit removes
+                    // expired versions and updates the index row.
                     self.editor().change(key, held.kind.tag(), &name, |_| ())?;
                     reaped += 1;
                 }

@@ -54,7 +54,8 @@ impl RowRange {
         bound.map_or_else(|| self.clone(), |bound| self.split_at(bound).0)
     }
 
-    /// Returns the bound at which a scan must resume to read `row` first.
+    /// Returns the start bound for a scan whose first result must be `row`. For a descending scan, that is the exclusive bound
+    /// just above `row`.
     fn bound_before(&self, row: &Bytes) -> Bytes {
         if self.descends {
             after(row)
@@ -78,13 +79,14 @@ impl RowRange {
 /// the elements here.
 #[derive(Default)]
 pub(super) struct KeyChanges {
-    /// Indexes of the draft's rows that were loaded or changed since this sorted overlay was last updated.
+    /// The positions, in the draft's row list, of rows that were loaded or changed but are not yet reflected in this struct.
     pub(crate) stale: Vec<usize>,
     /// The draft's rows that are not empty.
     rows: BTreeMap<Bytes, Arc<Cell>>,
     /// The stored rows that the draft overrides, and whether each held an element (which rank queries count).
     replaced: BTreeMap<Bytes, bool>,
-    /// Disjoint ranges in which the draft has replaced every stored row. They let a pop skip the rows already popped.
+    /// Disjoint ranges in which the draft has overwritten or deleted every stored row. Scans skip the stored rows there, so
+    /// repeated pops do not reread the elements already popped.
     gaps: BTreeMap<Bytes, Bytes>,
     /// The rows added and removed under each [row prefix](RowKey::kin), for correcting ranks. Built on the first rank query.
     moves: BTreeMap<Bytes, Moves>,
@@ -93,7 +95,8 @@ pub(super) struct KeyChanges {
 impl KeyChanges {
     /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
     pub(crate) fn update(&mut self, head: &Bytes, rows: &[Row]) {
-        // If many rows have changed, rebuilding the rank adjustments is cheaper than updating them.
+        // If many rows have changed, discard `moves`: rebuilding it at the next rank query is cheaper than updating it row by
+        // row.
         if self.stale.len() > FEW + self.rows.len() / 8 {
             self.moves.clear();
         }
@@ -143,7 +146,8 @@ impl KeyChanges {
         self.moves.get_mut(RowKey::kin(row)?)
     }
 
-    /// Returns the draft's insertions and removals in the collection or index of `row`, for correcting ranks.
+    /// Returns the rows that the draft has added to and removed from the collection or index of `row`. Ranks computed from stored
+    /// rows must be adjusted for them.
     pub(crate) fn moves(&mut self, row: &Bytes) -> &Moves {
         let (first, end) = RowKey::kin_of(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
@@ -177,7 +181,8 @@ impl KeyChanges {
         }
     }
 
-    /// Adds the draft's rows to a [stored page](KeyChanges::stored_page), and cuts it to `limit` rows.
+    /// Merges the draft's uncommitted rows into a [batch of stored rows](KeyChanges::stored_page). Returns the first `limit`
+    /// rows, and the position at which the scan continues.
     pub(crate) fn lay_over(
         &self,
         (mut rows, next): RowPage,
@@ -205,8 +210,8 @@ impl KeyChanges {
         loop {
             let (mut page, next) = self.after_gap(&rest).read(source, size)?;
             page.retain(|(row, _)| !self.replaced.contains_key(row));
-            // With few replaced rows, scanning them is cheaper than seeking past them, because the ends of a collection are
-            // cached.
+            // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
+            // rows, rereading them is cheaper, because the ends of a collection are cached.
             if self.replaced.len() > FEW {
                 let found = page.first().map(|(row, _)| rest.bound_before(row));
                 self.note_gap(rest.until(found.as_ref().or(next.as_ref())));
@@ -241,7 +246,8 @@ impl KeyChanges {
         }))
     }
 
-    /// Advances the start of `range` past stored rows that are all known to be replaced.
+    /// Returns `range` without any leading interval in which the draft overrides every stored row, so that a scan need not read
+    /// those rows from the store.
     fn after_gap(&self, range: &RowRange) -> RowRange {
         let start = if range.descends {
             &range.to

@@ -120,8 +120,8 @@ impl Draft<'_> {
         done
     }
 
-    /// Returns the stored keys of `db` and those that the draft has accessed, possibly including absent keys and duplicates. For
-    /// `most` and `None`, see [`RowSource::keys_of`].
+    /// Returns the stored keys of `db` and those that the draft has accessed, possibly including absent keys and duplicates. May
+    /// stop after more than `most` keys. Returns `None` if concurrent insertions cannot be prevented: see [`RowSource::keys_of`].
     pub(crate) fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
         let stored = self.row_source.keys_of(db, most)?;
         let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));

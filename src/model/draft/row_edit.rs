@@ -54,7 +54,8 @@ impl Edit<'_> {
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
             Payload::Share(_) | Payload::CounterTombstone(_) => true,
         });
-        // The new value must still win among its siblings, even if the replaced value came from a clock that was ahead.
+        // Give the new value a later stamp than the value that it replaces, even if that stamp is ahead of this node's clock.
+        // Otherwise `GET` could show another sibling.
         stamp = stamp.next().max(self.context.moment.stamp);
         stamp = until.ms().map_or(stamp, |ms| stamp.min(Stamp::last_in(ms)));
         self.write_at(
@@ -92,7 +93,8 @@ impl Edit<'_> {
         if collections.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE);
         }
-        // The deadline must cover all existing versions, even if their writers' clocks were ahead.
+        // An expiry time hides only versions written up to that time. Raise it to the latest version's timestamp, so that
+        // versions from nodes whose clocks were ahead expire too.
         let stamps = self
             .row
             .cell
@@ -184,9 +186,9 @@ impl Edit<'_> {
         self.still_needed(seen)
     }
 
-    /// Filters the cancelled counter sums in `seen` down to those that may still have unseen increments: other actors' sums, and
-    /// this actor's from before a data loss. This actor's other superseded sums need no record, because the local clock has all
-    /// their dots, so merging removes any remaining copy.
+    /// Reduces `seen`, the totals of deleted counter shares, to the shares that may have increments unknown to this node: those
+    /// of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no record:
+    /// the local clock has all their dots, so merging removes any remaining copy.
     pub(super) fn still_needed(&self, mut seen: Seen) -> Seen {
         let live = |share: Dot| {
             self.row
@@ -201,13 +203,15 @@ impl Edit<'_> {
         seen
     }
 
-    /// Deletes the row's content, leaving a counter tombstone if other actors have incremented it.
+    /// Deletes the row's content. If other actors have incremented it, leaves a counter tombstone, which records the deleted sums
+    /// so that they can be subtracted from shares incremented concurrently.
     pub(super) fn clear_out(&mut self) {
         let seen = self.replace(|_| true);
         self.leave_counter_tombstone(seen);
     }
 
-    /// Writes a counter tombstone that subtracts the deleted sums in `seen`, for actors that kept incrementing concurrently.
+    /// Writes a counter tombstone for the shares that were incremented concurrently with a deletion. It subtracts the sums that
+    /// the deletion saw (`seen`), so that only the concurrent increments remain.
     pub(super) fn take_off(&mut self, seen: &Seen) {
         let versions = self.row.cell.versions();
         let mut torn = seen.clone();
@@ -229,8 +233,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Returns what a `KEEPTTL` write inherits: the deadline, the dot of the write that last reset the TTL, and whether the row's
-    /// expiry versions are kept.
+    /// Returns what a `KEEPTTL` write inherits: the deadline, the dot of the write that last reset the TTL, and whether to keep
+    /// the versions that `EXPIRE` and `PERSIST` wrote.
     fn time_to_carry(&self) -> (Deadline, Option<Dot>, bool) {
         let Some(visible) = self.visible() else {
             return (Deadline::Never, None, false);
@@ -275,7 +279,7 @@ impl Edit<'_> {
             .iter()
             .filter(|version| version.dot.actor == actor)
             .filter_map(share_of);
-        // Versions are sorted by dot, so this actor's last running sum is its newest.
+        // Find this actor's newest counter share. It comes last, because versions are sorted by dot.
         let own = shares
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
             .last();

@@ -17,11 +17,13 @@ pub(crate) struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
     /// Maps row keys to indexes in `rows`. Built only when there are many rows.
     places: BTreeMap<Bytes, usize>,
-    /// The sorted changes of each key that was scanned after a change, by head row key.
+    /// The draft's changed rows in sorted order, by head row key, so that scans can overlay them on the stored rows. Built only
+    /// for keys that are scanned after a change.
     key_changes: BTreeMap<Bytes, KeyChanges>,
     /// Whether the draft has deleted a collection with a range tombstone.
     has_cleared: bool,
-    /// Whether the draft has undone the writes of an earlier attempt.
+    /// Whether the draft has undone the writes of an earlier attempt of the same command. If so, no collection is assumed to
+    /// match its stored rows.
     withdrew: bool,
     saved: Option<Savepoint>,
     /// The number of savepoints set so far.
@@ -62,7 +64,8 @@ impl WorkingSet {
     }
 
     pub(super) fn head_row(&self, db: Db, key: &[u8]) -> Bytes {
-        // Most commands have one key, whose head row they load first.
+        // Reuse the first loaded row's key if it matches, to avoid encoding it again. Most commands have one key, and load its
+        // head row first.
         let is_head =
             |row: &&Row| row.key.first() == Some(&db.0) && RowKey::is_head_of(&row.key, key);
         let known = self.rows.first().filter(is_head);
@@ -207,8 +210,8 @@ impl WorkingSet {
 }
 
 impl RowEditor<'_> {
-    /// Deletes the versions that an earlier attempt of the same command wrote, except increments. The versions that the attempt
-    /// superseded stay superseded, and are listed again for replicas that missed it.
+    /// Undoes an earlier attempt of the same command by deleting the versions that it wrote, except counter increments. The
+    /// versions that it overwrote are not restored: the new delta supersedes them again, for replicas that missed the attempt.
     pub(crate) fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {

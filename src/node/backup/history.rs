@@ -22,7 +22,7 @@ use crate::ring::partition::Partitions;
 
 /// The interval between checks whether the owners have the restored data.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The number of regions that owners pull concurrently.
+/// The maximum number of restored regions that their owners are asked to copy from this node at the same time.
 const SIDE_BY_SIDE: usize = 8;
 
 impl Backups {

@@ -100,7 +100,8 @@ impl Backups {
             return coverage;
         };
         for owner in &newest.owners {
-            // A backup file in a data directory gets its final name only after verification, so checking the name suffices.
+            // In a node's own data directory, a backup file counts as complete even without a manifest, because it gets its final
+            // name only after verification.
             let is_its_file = |file: &String| file.starts_with(&owner.to_string());
             let has_file = entry.has(*owner) || !shared && entry.files.iter().any(is_its_file);
             let was_absent = newest.absent.contains(owner);
@@ -194,8 +195,8 @@ pub(in crate::node) fn read_catalog(root: &Path, name: &str) -> io::Result<Catal
     Ok(entry)
 }
 
-/// Reads the copy of the manifest at the end of a data file. The copy lacks the file's checksum; verification detects damage
-/// later.
+/// Reads the copy of the manifest that ends a backup's data file. This copy has no checksum of the file, so damage is detected
+/// only later, when the file is verified.
 fn embedded_manifest(directory: &Path, file: &str) -> Option<Manifest> {
     let path = directory.join(file);
     let Frame::Part(json) = Frame::decode(BackupReader::last_frame(&path).ok()??).ok()? else {

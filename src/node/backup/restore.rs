@@ -38,7 +38,8 @@ impl Backups {
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
-                // Record the failure before replying, so that the client can start another restore at once.
+                // Record the restore as started and failed before replying, so that the client can start another one as soon as
+                // it sees the error.
                 self.note_begun(&name, BackupStage::Reading)?;
                 self.note_ended(Err(why(name.clone())));
                 return Err(why(name));
@@ -156,7 +157,8 @@ impl Backups {
     ) -> Result<Vec<String>, BackupError> {
         let mut intact = Vec::new();
         for file in found.held.get(&self.core.me).into_iter().flatten() {
-            // In a data directory a file is replaced before its manifest is, so their checksums may differ.
+            // Verify against the manifest only in a shared location. In a node's data directory, a backup file is replaced before
+            // its manifest, so their checksums may differ.
             let manifest = found.entry.manifest_of(file).filter(|_| site.shared);
             if site.shared && manifest.is_none() && !partial {
                 continue;
@@ -180,8 +182,9 @@ impl Backups {
         }
     }
 
-    /// Checks whether this cluster would ignore the backup's keys as already deleted: the backup is its own, or most of the first
-    /// rows were deleted here. If so, returns a function that builds the error from the backup name. Read errors are ignored.
+    /// Checks whether a restore would skip the backup's keys as already deleted. This is assumed if the backup was taken from
+    /// this cluster, or if most rows in its first batch were deleted here. If so, returns an error constructor that takes the
+    /// backup's name. Returns `None` otherwise, or if the file cannot be read.
     fn would_stay_deleted(&self, mut reader: BackupReader) -> Option<fn(String) -> BackupError> {
         loop {
             match Frame::read(&mut reader).ok()?? {

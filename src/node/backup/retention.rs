@@ -16,7 +16,8 @@ impl Backups {
             return Ok(config.keep);
         }
         for name in self.scheduled(site).await? {
-            // Skip the backup in progress: the nodes that set `backup-keep` may not have recorded their value in it yet.
+            // Do not take `backup-keep` from the backup in progress: the nodes that set it may not have written their manifests
+            // yet.
             if name == site.name {
                 continue;
             }
@@ -55,7 +56,7 @@ impl Backups {
             }
             let coverage = self.inventory(&site).await?.coverage;
             complete += usize::from(coverage.complete == Some(true));
-            // Other nodes may still be writing the newest backup.
+            // Skip the newest backup even if it looks incomplete, since other nodes may still be writing it.
             if age == 0 || coverage.complete != Some(false) {
                 continue;
             }

@@ -48,7 +48,8 @@ impl Backups {
         } else {
             manifest.name_reused = earlier.has(me);
         }
-        // Query the peers concurrently, so that an unresponsive peer does not delay writing the file.
+        // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
+        // delay the writing.
         let (writer, peers) = join(
             self.write_regions(site, file.clone()),
             self.catalogs_of_peers(&site.name),
@@ -93,7 +94,8 @@ impl Backups {
     /// Records whether the backup is complete, and removes expired backups and superseded files.
     async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
         let coverage = self.inventory(site).await?.coverage;
-        // Only unresponsive nodes count as missing; the others may still be writing their files.
+        // Other nodes may still be writing their files. So report gaps only if at least W owners were unreachable, enough to hold
+        // all copies of an acknowledged write.
         let incomplete = coverage.complete == Some(false)
             && manifest.absent.len() as u64 >= manifest.write_quorum;
         if incomplete {
@@ -187,8 +189,8 @@ impl Backups {
             Ok(writer)
         });
         let mut writer = begin.await?;
-        // Pin each region until it is written. If it were handed off, its new owner's backup might have started too early to
-        // include it.
+        // Keep handoff from dropping a region before it is in the backup file. The new owner may have started its backup before
+        // receiving the region, in which case neither file would contain it.
         let regions: Vec<_> = replica
             .regions()
             .map(|region| (region, replica.pin(region)))

@@ -29,8 +29,8 @@ impl DiskFigures {
             .saturating_sub(self.reserve)
     }
 
-    /// Returns how many bytes clients may write before the next disk measurement. Each byte counts four times: in the write-ahead
-    /// log, in a table, and in the free-space reserve for each.
+    /// Returns how many bytes clients may write before the next disk measurement. Each byte needs four bytes of free space: it is
+    /// stored in the write-ahead log and in a table, and each copy raises the required reserve by as much again.
     pub(super) fn capacity(&self) -> Option<u64> {
         (self.usable() > 0).then(|| self.spare().saturating_sub(self.usable() / 32) / 4)
     }
@@ -39,8 +39,8 @@ impl DiskFigures {
         self.free.saturating_sub(self.reserve)
     }
 
-    /// Estimates how much of `data` fits on the disk with `free` bytes left over. Stale rows make the estimate too low, never too
-    /// high.
+    /// Estimates the data size at which the disk would have `free` bytes left, from the ratio of the current size `data` to the
+    /// size of the files. Overwritten rows that await compaction can only lower the estimate.
     fn fitting(&self, data: u64, free: u64) -> u64 {
         let files = self.free.saturating_add(self.stored).saturating_sub(free);
         (data as f64 * files as f64 / self.stored.max(1) as f64) as u64
@@ -59,7 +59,8 @@ pub(super) struct DiskBound {
 }
 
 impl DiskBound {
-    /// Computes the limit after a disk measurement. Returns `None` while there is enough space.
+    /// Computes the data size above which keys are evicted to keep the disk from filling, given the `former` limit and a new
+    /// measurement. Returns `None` if no limit is needed.
     pub(crate) fn next(
         former: Option<DiskBound>,
         disk: &DiskFigures,
@@ -78,8 +79,8 @@ impl DiskBound {
                 return Some(bound);
             }
         }
-        // Target enough free space for compaction to start before writes are refused: a busy store compacts only once stale rows
-        // fill almost half of the free space.
+        // Choose how much disk space eviction should keep free. A busy store compacts only once stale rows fill almost half of
+        // the free space, so add a margin to the reserve; otherwise writes would be refused before compaction starts.
         let free = disk
             .reserve
             .saturating_add(disk.reserve.clamp(usable / 5, usable / 2));
@@ -91,7 +92,8 @@ impl DiskBound {
         })
     }
 
-    /// Returns whether to flush the memtable, so that compaction can see the evictions. True at most once per lowered limit.
+    /// Returns whether to flush the memtable, so that compaction can free the space of evicted keys. True at most once each time
+    /// the data limit is lowered.
     pub(crate) fn take_flush(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn data_limit_is_not_lowered_again_until_compaction_has_had_time() {
+    fn eviction_for_disk_space_waits_for_compaction_before_lowering_its_target_again() {
         let cut = DiskBound::next(None, &disk(960), 1920, 0);
         let after = |disk, now| DiskBound::next(cut, &disk, 1600, now).map(|it| it.bytes);
         assert_eq!(after(disk(960), GRACE_MS - 1), Some(1600));
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn no_data_limit_is_set_if_space_suffices_or_eviction_cannot_help() {
+    fn disk_usage_triggers_no_eviction_if_space_suffices_or_the_reserve_is_unattainable() {
         assert!(DiskBound::next(None, &disk(900), 900, 0).is_none());
         let hopeless = DiskFigures {
             reserve: 2000,

@@ -110,7 +110,8 @@ impl Evictor {
         let owned = replica
             .regions()
             .filter(|it| it.db != Db::OWN && view.owns_region(*it));
-        // A script may lock many regions, so stop waiting for locks after the first timeout.
+        // A script may hold the locks of many regions. After one lock wait times out, use the last known size of each locked
+        // region instead of waiting again.
         let (mut measured, mut waits) = (Vec::new(), true);
         for region in owned {
             let size = replica.reclaimer().size(region, waits);

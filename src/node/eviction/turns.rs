@@ -22,7 +22,7 @@ use crate::replica::{RegionSize, Victim, VictimPicker};
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 /// Writes wait when the data exceeds its limit by 1/`SLACK`.
 const SLACK: u64 = 25;
-/// Eviction undershoots the limit by 1/`BATCH`, so that it works in batches.
+/// Eviction frees an extra 1/`BATCH` of the data size limit, so that keys are evicted in batches instead of after every write.
 const BATCH: u64 = 100;
 /// After this many consecutive iterations without an eviction, chosen keys are evicted even if they were rewritten meanwhile.
 const SPARING_TURNS: u32 = 3;
@@ -35,7 +35,7 @@ struct Turns {
     before: BTreeMap<NodeId, u64>,
 }
 
-/// How full a node is, and the regions in which this node can evict for it.
+/// A node's data size and limits, and the regions from which the local node can evict keys to free space on that node.
 struct NodeFill {
     node: NodeId,
     report: FillReport,
@@ -173,7 +173,8 @@ impl Turns {
         own: FillReport,
         sizes: &[(Region, RegionSize)],
     ) -> Vec<NodeFill> {
-        // Evict only if all members support it. Otherwise the keys of an older coordinator would displace all other keys.
+        // Evict only if all members support eviction. A coordinator of an older version never evicts its keys, so the other
+        // coordinators would evict all of theirs to make room.
         if !view.nodes.keys().all(|node| view.can(*node, EVICTION)) {
             return Vec::new();
         }
@@ -183,7 +184,8 @@ impl Turns {
             let mut regions = sizes.to_vec();
             regions.retain(|(region, _)| view.ring.owners_of(*region).contains(&node));
             let (others, mine) = (report.data.saturating_sub(report.yours), bytes_of(&regions));
-            // Cap the size: while two nodes disagree about a region's coordinator, `others` and `mine` both count that region.
+            // A node's data size is the sum of the regions that this node coordinates (`mine`) and the rest (`others`). Cap that
+            // sum, because a region is counted in both while the two nodes disagree about its coordinator.
             report.data = others.saturating_add(mine).min(report.data.max(mine));
             report.yours = mine;
             NodeFill {
@@ -234,13 +236,14 @@ impl Turns {
 }
 
 impl NodeFill {
-    /// Returns how many bytes this coordinator should evict for the node; `None` if the node's data is within its limit.
+    /// Returns this coordinator's share of the bytes to evict from the node that sent the report; `None` if that node's data is
+    /// within its limit.
     fn to_evict(&self) -> Option<u64> {
         let FillReport { data, yours, .. } = self.report;
         let bound = self.report.bound().filter(|bound| data > *bound)?;
         let excess = data - bound + bound / BATCH;
-        // Other coordinators evict concurrently, based on reports from different times. Small batches keep the total from
-        // overshooting.
+        // If other coordinators also evict this node's data, cap the batch. They act concurrently on size reports of different
+        // ages, and together could evict too much.
         let excess = if yours < data {
             excess.min(data.div_ceil(SLACK))
         } else {
@@ -249,8 +252,8 @@ impl NodeFill {
         Some((excess as f64 * yours as f64 / data as f64).ceil() as u64)
     }
 
-    /// Returns how many more bytes clients may write to the node. If its data is far above the limit, this is half of the
-    /// decrease since the previous data size, `before`.
+    /// Returns how many more bytes clients may write to the node. If its data is far above the limit, they may write only half of
+    /// what was freed since the size was `before`, so that the data keeps shrinking.
     fn capacity(&self, before: Option<u64>) -> Option<u64> {
         let data = self.report.data;
         let freed = before.unwrap_or(0).saturating_sub(data);

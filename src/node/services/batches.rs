@@ -55,7 +55,8 @@ pub(super) fn receive_batch(
         let deltas = some.iter().filter_map(Request::delta);
         node.replica().reader().prefetch_deltas(deltas);
     }
-    // Terms are per partition, so only changes of different partitions may be reordered.
+    // Group the changes by partition with a stable sort. The regions of a partition share one term, so reordering their changes
+    // could apply a later term before an earlier one.
     let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
     sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
     let mut outcome = BatchOutcome::default();
@@ -161,7 +162,8 @@ fn delay(node: &Node, answer: PendingResponse) -> Exception {
     Exception::Delayed(number)
 }
 
-/// Returns the result of a batched change that could not complete with its batch.
+/// Returns the result of the delayed change `number`. A change that has to wait is not acknowledged with the rest of its batch,
+/// so its sender requests the result separately.
 pub(super) fn answer_delayed(node: &Node, number: u64) -> PendingResponse {
     match node.delayed.0.lock().get(&number) {
         Some(answer) => answer.clone().boxed(),

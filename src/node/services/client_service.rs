@@ -55,7 +55,7 @@ fn exchange_users(
     };
     match ticket {
         Ok(Some(ticket)) => stored(node, ticket, response),
-        // The users are in effect in memory even while the store refuses writes.
+        // Respond normally even if storing failed: the merged ACL users are already in effect in memory.
         _ => now(response),
     }
 }

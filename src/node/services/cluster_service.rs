@@ -29,7 +29,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
                 .get(&from)
                 .is_some_and(|standing| !standing.live)
             {
-                // Ping back at once: while only one of two nodes considers the other live, both may act as coordinator.
+                // This node still considers the sender down, so ping it at once. Until each considers the other live, both may
+                // act as coordinator of the same partition.
                 node.env.spawn(Box::pin(node.gossip.clone().ping(from)));
             }
             node.members.refresh(false);
@@ -38,7 +39,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
         ClusterRequest::Members(theirs) => {
             node.members.learn(&theirs);
             let mut members = node.members.membership();
-            // Freeze the initial layout if the cluster holds data, since the peer may be about to admit a new node.
+            // If the cluster holds data, freeze the initial layout in the response. The peer may be about to admit a new node,
+            // which must own no partitions until it has pulled them.
             node.layout.found(&mut members);
             now(Response::Members(members))
         }

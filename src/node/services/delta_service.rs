@@ -86,8 +86,8 @@ pub(super) fn apply_delta(
     judge(node, request, applied?)
 }
 
-/// Chooses the response to an applied delta: an acknowledgement, or a report that its coordinator was deposed or had not seen all
-/// versions.
+/// Chooses the response to a delta that this replica has applied: `Deposed` if it knows a later term, `Conflict` if it has a
+/// version that the command did not see, `NonVoting` if it is amnesiac, and otherwise `Done`.
 pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
     let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta)?);
     let (term, exact) = match request {
@@ -119,7 +119,7 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
 fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {
-        // A failure to store the term is harmless: the coordinator has stored it, and sends it again.
+        // Ignore a failure to store the term: the coordinator has stored it, and sends it again with later deltas.
         let _ = node.replica().terms().adopt(partition, term);
     }
     (term < known).then_some(known)

@@ -42,7 +42,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
     let Some(intent) = node.replica().intents().get(&id) else {
         return now(done());
     };
-    // Polled once here, so that a small intent is applied before the next request.
+    // Poll the future once before spawning it, so that a small intent is applied before the peer's next request is handled.
     let mut concluding = conclude(node.clone(), from, intent, committed).boxed();
     if (&mut concluding).now_or_never().is_none() {
         node.env.spawn(concluding);

@@ -83,7 +83,8 @@ impl RequestHandler for Node {
             .holding_one_of(|region| wants_rows_of(&request, region))
             .is_some()
         {
-            // Refuse, since waiting for the script would block a thread. The peer can ask other replicas.
+            // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
+            // other replicas.
             return refuse(PeerRefusal::HeldByScript);
         }
         if !self.coordinator.view().load().nodes.contains_key(&from)
@@ -133,7 +134,7 @@ fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
             | CommandRequest::Tally(_)
             | CommandRequest::Clear { .. },
         ) => None,
-        // The removed node may still be fetching a large response to a command that it forwarded.
+        // Allow fetches from a removed node: it may still be reading the large reply to a command that it forwarded.
         Request::Fetch(FetchRequest::Read(..) | FetchRequest::Enough(_)) => None,
         Request::Client(ClientRequest::Publish(_) | ClientRequest::Listening(_)) => None,
         _ => Some(Response::Refused(PeerRefusal::Removed)),
@@ -194,7 +195,8 @@ fn concerns_no_rows(request: &Request) -> bool {
     )
 }
 
-/// Whether a request needs the rows of the region `held`. Forwarded commands are excluded, since they wait for their own locks.
+/// Returns whether a peer's request needs rows of `held`, a region that a slow script has locked. Such a request is refused,
+/// since it would block a thread. Forwarded commands are exempt, since they wait without blocking one.
 fn wants_rows_of(request: &Request, held: Region) -> bool {
     match request {
         Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&held.partition),

@@ -24,7 +24,7 @@ pub(super) fn answer_row(
     row: &Bytes,
     dots: &[Dot],
 ) -> PendingResponse {
-    // The peer would treat rows that this node has lost as never written.
+    // An amnesiac node must not answer a quorum read: the requester would treat the rows that it has lost as never written.
     if node.replica().identity().is_amnesiac() {
         return now(Response::NonVoting);
     }

@@ -75,7 +75,8 @@ fn snapshot(node: &Node, region: Region) -> PendingResponse {
     let committer = node.replica().committer().clone();
     match node.replica().anti_entropy().snapshot(region) {
         Ok((snapshot, ticket)) => async move {
-            // The sync later reads rows from the store, so all writes that the snapshot's clock covers must be committed.
+            // Respond only after all writes in the snapshot's clock are committed. The sync reads rows from the store, and the
+            // peer would treat a version that is in the clock but not in the rows as deleted.
             match committer.wait(ticket).await {
                 Ok(()) => Response::Snapshot(snapshot),
                 Err(error) => refused(error),
@@ -107,7 +108,7 @@ fn compare(
                 let throttle = node.coordinator.throttle();
                 let bytes = bytes + read;
                 permit.moved(rows, bytes);
-                // The peer's request has a timeout, so the throttle's wait is bounded.
+                // Throttle the response, but limit the delay so that the peer's request does not time out.
                 throttle
                     .take_rows_within(work, rows, bytes, node.options.peer_timeout)
                     .await;

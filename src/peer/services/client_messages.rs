@@ -20,7 +20,8 @@ messages! {
         48 => Users {
             /// Some or all of the sender's users.
             records: Vec<UserRecord>,
-            /// The digest of the sender's users. If it is set and differs after the merge, the receiver returns all its users.
+            /// A digest of all the sender's ACL users. If it is given, and the receiver's own digest differs after merging
+            /// `records`, the receiver responds with all its users.
             digest: Option<u128>,
         },
     }

@@ -25,7 +25,8 @@ messages! {
         /// Asks how long ago the receiver last had a response from `node`.
         18 => Probe {
             node: NodeId,
-            /// The latest incarnation of interest. A receiver that knows a later one reports no contact.
+            /// The incarnation of `node` that the sender asks about. If the receiver knows that `node` has restarted since, it
+            /// reports no contact.
             incarnation: u64,
         },
         /// Requests the receiver's status, for a cluster-wide report to an operator.
@@ -38,7 +39,8 @@ messages! {
     }
 }
 
-// Both fields are optional and trailing, so a ping can encode `leases` only if it encodes `outlook`.
+// Encodes a ping's `leases`, omitting them if empty. They follow `outlook`, which is also an optional trailing field, so a ping
+// with `leases` must include `outlook`.
 codec!(
     TrailingLeases for Vec<(Partition, Term)>,
     |leases, out| if !leases.is_empty() { leases.put(out) },

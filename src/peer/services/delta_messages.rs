@@ -76,7 +76,8 @@ fn read_apply(_number: u8, reader: &mut Reader) -> Decoded<DeltaRequest> {
     })
 }
 
-// A delta may end with an optional client reply, so it must be the last field of its message.
+// Encodes a delta, optionally followed by the reply to the command that produced it. The reply is an optional trailing field, so
+// the delta must come last in its message.
 codec!(
     WithReply for Delta,
     |delta, out| {

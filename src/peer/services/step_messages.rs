@@ -29,7 +29,8 @@ pub struct StepOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
     pub number: u64,
-    /// The only term under which the write may run.
+    /// The coordinator may run the write only in this term, so a later term guarantees that a delayed attempt can no longer
+    /// start.
     pub term: Term,
 }
 
@@ -49,7 +50,8 @@ messages! {
         5 => Judge { parts: Vec<Part> },
         /// To a coordinator: obtain a term later than `term`, and resolve the region's unfinished writes.
         6 => Supersede { region: Region, term: Term },
-        /// To an owner: return the steps that include this attempt of a forwarded command.
+        /// To an owner: return the steps that contain the forwarded command with this attempt id, so that the sender can
+        /// determine whether the command took effect.
         7 => Recall { attempt: u64 },
         /// To a participating coordinator: perform `action` for a step that the node `runner` evaluates.
         8 => Participate { runner: NodeId, step: u64, action: Action },
@@ -73,21 +75,24 @@ messages! {
         /// Join the step: lock the keys of these queries, and return their results. The locks are `shared` if the step cannot
         /// write.
         1 => Lock { waits: bool, shared: bool, quorum: Quorum, queries: Vec<Query> },
-        /// Join a step that deletes all keys of these regions, after resolving their writes from earlier terms.
+        /// Join a step that flushes these regions. The participant first completes its takeover of them, which accepts or rejects
+        /// the writes of earlier terms.
         8 => TakeOver { regions: Vec<Region> },
-        /// Wait for a lock on all keys, and report which of these regions were ever written.
+        /// Lock all keys of the receiving coordinator, waiting if necessary, and report which of these regions were ever written
+        /// to.
         9 => LockAll { regions: Vec<Region> },
         /// Run further queries, if their keys are locked by this step or are unlocked.
         2 => Read { queries: Vec<Query> },
-        /// Issue the given number of dots in each region, and confirm the terms of the other regions that were read. A step that
-        /// `grows` the data needs free space.
+        /// Reserve `counts` dots in each region that the step writes, and confirm the terms of the regions that it only read. If
+        /// the step adds data (`grows`), also check for free space.
         3 => Reserve { counts: Vec<(Region, u64)>, grows: bool },
         /// Replicate these intents to the owners.
         4 => Prepare { intents: Vec<Intent> },
-        /// Apply the prepared intents, release the locks, wait for `quorum`, and serve the clients blocked on the keys that
-        /// received data (`fed`, as head rows). `blocking` marks a blocking command, whose own client may be among them.
+        /// Apply the prepared intents, release the locks, and wait for `quorum`. Then serve the clients blocked on `fed`, the
+        /// head rows of the keys that received data. `blocking` is set if the step is itself a blocking command, such as
+        /// `BLMOVE`, whose own client may be blocked on those keys.
         5 => Commit { quorum: Quorum, fed: Vec<Bytes>, blocking: bool },
-        /// Confirm the terms of the regions that were read, and release the locks.
+        /// Verify that no later coordinator has taken over the regions that were read, and release the locks.
         6 => Confirm,
         /// Abandon the step. A participant that has prepared determines the outcome itself.
         7 => Leave,
@@ -117,13 +122,14 @@ messages! {
     pub enum Found: Wire {
         /// All rows of `[from, to)`.
         1 => Rows { from: Bytes, to: Bytes, rows: Vec<(Bytes, Arc<Cell>)> },
-        /// An adjustment to the digest by which `WATCH` detects changes of the key whose head row is `head`.
+        /// The value to XOR into the digest of the key with head row `head`, so that `WATCH` ignores writes that changed nothing.
         2 => DigestOffset { head: Bytes, offset: u128 },
         /// The step should delete the expired keys that it encounters in this region.
         6 => Reapable { region: Region },
         /// The position of `row` in its collection.
         3 => Rank { row: Bytes, rank: u64 },
-        /// The row `found` at position `rank` of a collection, if there is one.
+        /// The result of a lookup by rank: `found` is the row at position `rank` of the collection, or `None` if there is no such
+        /// row.
         4 => AtRank { row: Bytes, rank: u64, found: Option<Bytes> },
         /// The bytes of the large value `id`, from offset `start`.
         5 => Pages { id: u64, start: usize, bytes: Bytes },
@@ -131,7 +137,8 @@ messages! {
 }
 
 messages! {
-    /// The consensus state of a set of a step's parts. When two sets are combined, the variant declared later wins.
+    /// Whether consensus has chosen some parts of a step. The state of several parts is the maximum of their individual states,
+    /// so the order of the variants matters.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     pub enum PartState: Wire {
         /// Consensus has chosen all the parts.
@@ -163,9 +170,10 @@ messages! {
     pub enum StepResponse: Wire {
         /// The request was executed, and its changes are stored.
         1 => Done,
-        /// The request may not have been executed, or does not count towards a quorum. Also represents a missing response.
+        /// The requester must not count this node towards a quorum, and cannot assume that the request was executed. Also used in
+        /// place of a response that never arrived.
         2 => Declined,
-        /// The responder knows these later terms.
+        /// The requesting coordinator has been replaced: the responder knows these newer terms for its partitions.
         3 => Deposed { terms: Vec<(Partition, Term)> },
         /// The fences and intents that an owner reports to a new coordinator.
         4 => Gathered { gathered: Gathered },

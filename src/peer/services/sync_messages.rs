@@ -59,7 +59,8 @@ messages! {
     }
 }
 
-/// Flags of [`SyncRequest::Compare`]. `NAME_THE_END` makes a 0.2.0 peer report the key range in which a partial response stops.
+/// Flag bits of [`SyncRequest::Compare`]. `NAME_THE_END` is always sent: it asks a peer of version 0.2.0 to report at which key
+/// range it stopped, if it answers only part of the request.
 const CATCH_UP: u8 = 1;
 const NAME_THE_END: u8 = 2;
 

@@ -11,8 +11,8 @@ use crate::causality::{Cell, Clock, Dot, Known, RowChange};
 use crate::model::RowKey;
 use crate::replica::region::RegionState;
 
-/// Checks that rows and clock change together. A version missing from the clock could never be deleted, and a dot that enters the
-/// clock before its version deletes that version everywhere.
+/// Asserts that new versions enter the rows together with their dots entering the clock. A version whose dot is missing from the
+/// clock could never be deleted. A dot in the clock without its version reads as a deletion, which would spread to all replicas.
 pub(super) fn check_updates(
     state: &RegionState,
     region: Region,
@@ -33,7 +33,7 @@ pub(super) fn check_updates(
                 gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
                 "version {dot} was added to a row of {region} but not to its clock"
             );
-            // A flushed version must never reappear. See rule 2 (range tombstones).
+            // A version that `FLUSHDB` deleted must never reappear. See rule 2 (range tombstones).
             check!(
                 !state
                     .clear
@@ -99,7 +99,8 @@ pub(super) fn changed_by(
         clock: &state.clock,
         clear: hides,
     };
-    // A dot belongs to one row, so do not search the dots of earlier rows, which would take quadratic time.
+    // Check for duplicates only among the dots that this row adds to `gained`. A dot belongs to one row, and searching those of
+    // all rows would take quadratic time.
     let mut after = None;
     let from = gained.len();
     for dot in &change.superseded {

@@ -23,12 +23,13 @@ use crate::replica::region::RegionState;
 use crate::replica::{Commit, Intake, Replica};
 use crate::storage::Space;
 
-/// The row keys and new contents of the rows that hold saved counter totals.
+/// The keys and new contents of the rows that record the totals of a deleted collection's counters.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 impl Replica {
-    /// Processes about `limit` saved counter totals of a deleted collection: subtracts each from its counter if that was
-    /// incremented concurrently, and deletes the saved total. Returns whether more may remain.
+    /// Completes the deletion of a collection's counters, about `limit` at a time. A counter that was incremented concurrently
+    /// loses the total that was saved for it at the deletion, so that only the new increments remain. The saved totals are then
+    /// deleted. Returns whether more may remain.
     pub(crate) fn take_off<S>(
         &self,
         region: Region,
@@ -41,7 +42,8 @@ impl Replica {
         if !self.reclaimer().keeps_seen(region, head)? {
             return Ok((false, None));
         }
-        // The range read below must see the most recently saved totals.
+        // Commit pending writes first: the saved counter totals are read directly from the store below, which would miss those
+        // still queued.
         self.committer.commit_pending();
         let from = RowKey::element(head, Tag::SEEN, b"");
         let to = RowKey::after_tag(head, Tag::SEEN);
@@ -66,7 +68,8 @@ impl Replica {
             return Ok((false, commit));
         };
         for (row, cell) in taken {
-            // If the key was deleted again meanwhile, keep the newly saved totals for the next pass.
+            // Delete the row of saved counter totals only if it is unchanged. Another deletion of the key may have saved new
+            // totals, which the next pass must process.
             if *self.reader().rows(&state).with_hidden(row)? == cell {
                 self.apply_path()
                     .store_rows(&mut state, [(row.clone(), Arc::default())])?;
@@ -92,8 +95,9 @@ impl Replica {
 }
 
 impl ApplyPath<'_> {
-    /// Returns local rows that save the counter totals which a range tombstone deleted in the `touched` elements. `before` and
-    /// `after` are the key's head row.
+    /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
+    /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
+    /// before and after the change.
     pub(in crate::replica) fn keep_seen(
         &self,
         state: &RegionState,
@@ -111,7 +115,8 @@ impl ApplyPath<'_> {
             .map(|summary| &summary.parts[..])
             .filter(|_| ended)
             .unwrap_or_default();
-        // Deleting a small collection already sends its counter totals to the peers.
+        // To resolve concurrent increments, this replica saves other actors' counter sums when it deletes a large collection. A
+        // small collection needs no such record, because its deletion sends the sums to the peers.
         let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
         summary.remembers |= is_large
             && parts
@@ -159,7 +164,8 @@ fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     )
 }
 
-/// Returns the element to which a row of saved totals belongs (the inverse of [`seen_row`]), or `None` for an invalid key.
+/// Returns the tag and row key of the deleted element whose counter totals are saved at `place` (the inverse of [`seen_row`]), or
+/// `None` for an invalid key.
 fn element_seen(head: &[u8], place: &Bytes) -> Option<(Tag, Bytes)> {
     let name = RowKey::element_of(place);
     let tag = Tag::of(*name.first()?)?;

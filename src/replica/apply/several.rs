@@ -11,8 +11,9 @@ use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
 use crate::storage::{Change, Ticket};
 
-/// Large batches are written separately ("staged") so that other writers need not wait, at the cost of two syncs and a flush.
-/// Fewer writers benefit when more regions are locked, so the row threshold grows with their number, up to this factor.
+/// A batch is staged (written to its own file) if it has `STAGED.0` rows per locked region, counting at most this many regions.
+/// Staging spares other writers a wait but costs two syncs and a flush, and the more regions are locked, the fewer writers can
+/// benefit.
 const MOST_STAGING_FACTOR: usize = 16;
 
 /// A locked region and a draft's changes to it.

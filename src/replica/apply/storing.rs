@@ -22,12 +22,14 @@ use crate::storage::{Change, Space, StoreError, Ticket};
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
 pub(super) const COMMITTED_ROWS: usize = 1 << 10;
-/// A change of at least this many (rows, bytes) is written separately, because it would delay other commits by milliseconds.
+/// The thresholds (rows, bytes) for a staged batch. A change that reaches either is written to its own file, because in the
+/// commit queue it would delay other writes by milliseconds.
 pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
 impl ApplyPath<'_> {
-    /// Moves a cell's large values into pages, and frees the pages of removed versions. `shown` is the row's current cell, if no
-    /// range tombstone can hide any of its versions.
+    /// Moves a cell's large values into pages, and frees the pages of removed versions. `shown` is the row's cell before the
+    /// change. Pass `None` if a range tombstone may hide some of its versions; the cell is then loaded with those versions
+    /// included.
     #[inline]
     pub(super) fn page(
         &self,
@@ -57,8 +59,8 @@ impl ApplyPath<'_> {
         RowKey::token_of(row).map_or(Ok(()), |token| self.note_pages(state, row, token, cell))
     }
 
-    /// Logs that a region has paged values, or that a Merkle leaf has blobs, so that startup need not scan for them. The record
-    /// precedes the row, and is harmless if the row is lost.
+    /// Records in the clock log that the region has values in pages, or that a Merkle leaf has blobs, so that startup need not
+    /// scan for them. The note is written before the row that holds the value, and does no harm if a crash loses that row.
     fn note_pages(
         &self,
         state: &mut RegionState,
@@ -179,7 +181,7 @@ impl ApplyPath<'_> {
             .put(row.key, stored, ticket, self.committer.committed());
     }
 
-    /// Submits `count` rows, their pages, the clock's new dots and an optional hint as one batch.
+    /// Queues one batch for commit: the rows in `ready`, their pages, the clock's new dots and an optional hint.
     pub(super) fn submit(
         &self,
         (state, region): (&mut RegionState, Region),
@@ -232,8 +234,8 @@ impl ApplyPath<'_> {
             let record = state.record();
             (state.clock, state.counter) = (clock, counter);
             changes.push(Change::put(Space::Clocks, record_key(region), record));
-            // Log one dot although the whole clock is stored: a reopened store detects lost writes by counting batches, and
-            // counts only those that log a clock change.
+            // This batch stores the whole clock, but still needs an entry in the clock log, so log one dot. A reopened store
+            // detects lost batches by counting those entries, and would otherwise not notice the loss of this one.
             note_dots(region, gained.get(..1).unwrap_or_default(), &mut notes);
             notes.extend_from_slice(derived);
         }
@@ -251,7 +253,8 @@ impl ApplyPath<'_> {
         state: &mut RegionState,
         region: Region,
     ) -> Result<Ticket, Fault> {
-        // A long command on reserved keys may have stored rows whose dots this record would lack.
+        // The region's clock must not be saved during a large write on reserved keys: it could lack the dots of rows that the
+        // write has already stored.
         check!(
             state.fence.is_none(),
             "the state of {region} was saved while a large write had reserved it"
@@ -277,7 +280,8 @@ pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
 
 /// Encodes a cell for storage. Returns `None` for a blank cell, whose row is deleted.
 pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
-    // A patch, or a reference to bytes on a peer, is valid only within its delta. See rule 13 (patches).
+    // A stored row must not contain a patch or a reference to bytes on a peer: both are valid only in the delta that carried
+    // them. See rule 13 (patches).
     enforce!(
         cell.texts()
             .all(|text| text.large().is_none() || text.paged().is_some()),

@@ -19,7 +19,8 @@ use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
 
-/// The updates of head rows, the other rows, and which rows were added or removed.
+/// The result of `with_summaries`: the updated head rows, the updated element and index rows, and the insertions and removals to
+/// apply to the rank counts.
 type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 impl ApplyPath<'_> {

@@ -127,14 +127,16 @@ impl AccessStats {
         };
         match &*self.all.load() {
             Some(all) if all.counts => {
-                // A recently used key has no frequency counter if it was used before the LFU policy was set.
+                // A key last used before the LFU policy was set has no frequency counter. Estimate one as if the key had been
+                // used once, at that time.
                 let once = |last: u64| {
                     INITIAL_COUNT.saturating_sub(decay_in(now_ms.saturating_sub(last), 1))
                 };
                 usage.frequency = Some(all.state(hash).or(usage.last_ms.map(once)).unwrap_or(0));
             }
             Some(all) if !usage.backdated => {
-                // Cap the LRU table's estimate at the known access time: a later estimate comes from a hash collision.
+                // The LRU table's access times are approximate, because keys may share an entry. If this key's last access is
+                // known to the second, never report a later time.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
                     .state(hash)
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn lru_and_lfu_policies_track_more_keys_than_the_recent_key_table_holds() {
+    fn lru_and_lfu_policies_keep_access_statistics_for_99_percent_of_200_000_keys() {
         for name in ["allkeys-lru", "allkeys-lfu"] {
             let (stats, policy) = (AccessStats::default(), EvictionPolicy::named(name));
             stats.configure(

@@ -16,7 +16,8 @@ const FEW: usize = if cfg!(test) { 2 } else { 256 };
 pub(crate) struct PendingRows {
     /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
     submitted: VecDeque<(Ticket, Bytes, Bytes)>,
-    /// The latest value of each row among the first `sorted` submissions. Later submissions are added when a read needs them.
+    /// An index by row key over the first `sorted` entries of `submitted`, with each row's latest value. The remaining entries
+    /// are indexed when a read needs them.
     rows: BTreeMap<Bytes, (Bytes, Ticket)>,
     sorted: usize,
 }

@@ -32,13 +32,13 @@ pub(crate) const LARGE: u64 = 2 * MOST as u64;
 /// A region keeps rank counts for at most this many collections, the most recently used.
 const KEPT: usize = 64;
 
-/// The rank counts of a region's collections, keyed by each collection's row key prefix.
+/// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
 pub(crate) struct Ranks {
     known: BTreeMap<Bytes, Chunks>,
     asked: u64,
     in_turns: bool,
-    /// Whether the last batch ended before the collection was fully counted.
+    /// Whether the last batch of row counting for a rank query ended before the end of the collection.
     stopped: bool,
 }
 
@@ -47,7 +47,8 @@ impl Ranks {
         self.known.is_empty()
     }
 
-    /// Sets whether collections are counted in batches or all at once. Returns whether the last batch left a count unfinished.
+    /// Sets whether a collection's rank counts are built in batches, between which the region's lock can be released, or all at
+    /// once. Returns whether the last batch ended before its collection was fully counted, and resets that flag.
     pub(crate) fn count_in_batches(&mut self, in_turns: bool) -> bool {
         self.in_turns = in_turns;
         std::mem::take(&mut self.stopped)
@@ -86,7 +87,8 @@ impl Ranks {
         find(row_source, &chunk, &end, left)
     }
 
-    /// Returns the chunk counts for the rows of `[first, end)`, building them on first use.
+    /// Returns how many rows each chunk of `[first, end)` has, for lookups by rank. The rows are counted on first use;
+    /// [`Fault::Uncounted`] means that the count is unfinished and continues on the next call.
     fn chunks(
         &mut self,
         row_source: &mut impl RowSource,
@@ -141,7 +143,7 @@ impl Ranks {
         }
     }
 
-    /// Updates the counts for added and removed rows.
+    /// Updates the rank counts for the added and removed rows in `moved`, and splits the chunks that have become too large.
     pub(crate) fn apply(&mut self, row_source: &mut impl RowSource, moved: Moved) {
         let grown: BTreeSet<Bytes> = moved
             .into_iter()
@@ -149,7 +151,8 @@ impl Ranks {
             .map(|(row, _)| row)
             .collect();
         for row in grown {
-            // A failed chunk split must not fail the write. Drop the counts, so that the next reader gets the error.
+            // Splitting an oversized chunk reads rows, and a read error must not fail the write. Discard the collection's rank
+            // counts instead; the next rank query rebuilds them and reports any error.
             if self.cut(row_source, &row).is_err()
                 && let Some((first, _)) = RowKey::kin_of(&row)
             {
@@ -158,7 +161,7 @@ impl Ranks {
         }
     }
 
-    /// Drops all counts of the key with this head row.
+    /// Drops the cached row counts that speed up rank lookups in the key with this head row.
     pub(crate) fn forget(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
         self.known
@@ -202,7 +205,7 @@ pub(crate) fn moved_between(
 #[derive(Debug, Default)]
 struct Chunks {
     groups: Vec<Group>,
-    /// The first row that is not counted yet, if any.
+    /// The row at which counting resumes; `None` once all rows are counted.
     rest: Option<Bytes>,
     asked: u64,
 }
@@ -223,7 +226,7 @@ struct Chunk {
 }
 
 impl Group {
-    /// Divides chunks into half-full groups.
+    /// Packs consecutive chunks into groups of up to `GROUP / 2` chunks, and computes each group's row count.
     fn all_of(chunks: &[Chunk]) -> impl Iterator<Item = Group> {
         chunks.chunks(GROUP / 2).map(|some| Group {
             rows: some.iter().map(|chunk| u64::from(chunk.rows)).sum(),

@@ -220,8 +220,8 @@ impl RowSource for RegionRows<'_> {
 }
 
 impl RegionRows<'_> {
-    /// Returns whether to use rank counts for this row's collection. Always false after a failed commit, because they may include
-    /// uncommitted rows.
+    /// Returns whether this row's collection is large enough to look up ranks in cached row counts instead of scanning it. Always
+    /// false after a failed commit, because the counts may include rows that were never stored.
     fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
         let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
             return Ok(false);
@@ -231,7 +231,7 @@ impl RegionRows<'_> {
         Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.has_failed())
     }
 
-    /// Returns whether a key's summary predates the region's range tombstone.
+    /// Returns whether a key's summary was computed before the region's current range tombstone, and so may count deleted rows.
     fn is_doubtful(&self, head: &Cell) -> bool {
         self.state.clear.is_some()
             && head

@@ -225,7 +225,7 @@ impl RowCache {
         {
             self.garbage.lock().push(decoded.1);
         }
-        // An empty row with ticket 0 is not a deletion, but the cached result of reading an absent key.
+        // Record a deletion only if a write emptied the row. Ticket 0 means that a read merely found the key absent.
         if stored.is_empty() && ticket > Ticket(0) {
             self.note_removed(hash, ticket);
         }
@@ -290,7 +290,8 @@ impl RowCache {
         }
     }
 
-    /// Returns the range of uncommitted tickets. Call it under a shard's lock, so that it covers all entries of that shard.
+    /// Returns the tickets of writes that are queued but not yet committed. Call it while holding a cache shard's lock, so that
+    /// the shard cannot gain a row with a later ticket.
     fn uncommitted(&self) -> Uncommitted {
         Uncommitted {
             committed: self.committer.committed(),
@@ -346,7 +347,8 @@ impl RowCache {
                 shards.push((hash, shard));
             }
         }
-        // Do not branch on the loaded values: a misprediction would cancel the following loads.
+        // Read each entry to bring it into the CPU cache. Combine the values with XOR instead of branching on them, since a
+        // mispredicted branch would cancel the following memory loads.
         let places = shards.iter().map(|(hash, shard)| shard.touch(*hash));
         black_box(places.fold(0, |seen, place| seen ^ place));
         let rows = shards
@@ -585,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_counts_as_holding_all_keys_until_its_first_eviction() {
+    fn row_cache_reports_that_it_holds_every_key_until_it_first_evicts_one() {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n % 256, cell(n), Ticket(0)));
         assert!(is_complete(&cache));

@@ -121,7 +121,8 @@ impl RowTable {
         self.places.len()
     }
 
-    /// Returns whether an existing key was ever evicted, so that a miss does not prove absence.
+    /// Returns whether a key that exists in the store was ever evicted from this table. If so, a cache miss does not prove that a
+    /// key is absent.
     pub(crate) fn has_lost(&self) -> bool {
         self.has_lost
     }
@@ -156,7 +157,8 @@ impl RowTable {
     #[inline]
     pub(crate) fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
         let place = &mut self.places[self.find(hash)];
-        // A new key starts as unused, so that a scan evicts only the keys that it loaded itself.
+        // Do not mark a new entry as recently used. A scan over many keys then evicts its own entries rather than frequently used
+        // ones.
         let used = if place.has(TAKEN) {
             self.weight -= place.key.weight();
             USED
@@ -277,8 +279,8 @@ mod tests {
     use super::*;
     use crate::base::rng::Rng;
 
-    /// The hashes cluster at the end of the table, so that probe sequences are long and wrap around. The ticket bits also wrap
-    /// around.
+    /// The test picks hashes near the end of the table, so that probe sequences are long and wrap around. It also picks commit
+    /// tickets that overflow the bits that an entry stores of them.
     #[test]
     fn lookup_never_returns_a_stale_row_or_misses_an_uncommitted_one() {
         assert_eq!(size_of::<Place>(), 32);

@@ -20,7 +20,8 @@ const LEAST_BUCKETS: usize = 1 << 13;
 /// The LFU counter of a new key.
 pub(crate) const INITIAL_COUNT: u8 = 5;
 const PERIODS: usize = 256;
-/// LRU access times are rounded to numbered periods. When the numbers run out, periods are merged until this many remain.
+/// An LRU entry stores a one-byte number of a time period instead of an access time. When all numbers are in use, periods are
+/// merged until this many remain.
 const KEPT_PERIODS: usize = 160;
 const MINUTE_MS: u64 = 60_000;
 
@@ -30,7 +31,7 @@ pub(crate) struct UsageTable {
     buckets: Box<[Bucket]>,
     /// Whether entries hold LFU counters instead of LRU period numbers.
     pub(crate) counts: bool,
-    /// The start of each period to which LRU access times are rounded, in milliseconds since the epoch.
+    /// LRU access times are stored as period numbers. This holds each period's start, in milliseconds since the epoch.
     starts: [AtomicU64; PERIODS],
     current: AtomicU8,
     /// Whether any key was accessed during the current LRU time period.
@@ -81,8 +82,8 @@ impl UsageTable {
     /// Records a use of the key with this hash.
     pub(crate) fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
-            // A first read may be a miss, so it starts the LFU counter one below the initial count. A key that is written after a
-            // miss then ranks as new, below a key that had a hit.
+            // If a key's first access is a read, start its LFU counter one below the initial count, since the read may be a miss.
+            // A miss followed by a write then gives the same count as a new key, and a lower one than a key that had a hit.
             let first = INITIAL_COUNT - u8::from(!writes);
             self.state(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
@@ -98,7 +99,8 @@ impl UsageTable {
         self.set(hash, state);
     }
 
-    /// Sets a key's LFU counter or LRU period.
+    /// Stores `state` for the key with this hash: its access counter under LFU, or the number of the time period of its last
+    /// access under LRU.
     pub(crate) fn set(&self, hash: u64, state: u8) {
         let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
             [0, _] => None,
@@ -146,7 +148,8 @@ impl UsageTable {
         } else if !self.is_current_used.load(Relaxed) {
             start.store(now_ms, Relaxed);
         } else if elapsed >= 10 + (self.buckets.len() / LEAST_BUCKETS) as u64 {
-            // Merging old LRU time periods scans the table, so a larger table starts new periods less often.
+            // Start a new period of LRU access times. That may require merging old periods, which scans the table, so a larger
+            // table uses longer periods.
             self.begin_period(now_ms);
         }
     }
@@ -164,7 +167,8 @@ impl UsageTable {
         }
     }
 
-    /// Frees LRU period numbers by merging the periods that are shortest relative to their age. The current period is kept.
+    /// For LRU, a key's last access is stored as the one-byte number of a time period. This frees numbers for reuse by merging
+    /// adjacent periods, starting with those that are shortest relative to their age. The current period is kept.
     fn merge(&self, periods: &mut Vec<u8>, now_ms: u64) {
         let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
         let age = |period: u8| u128::from(now_ms.saturating_sub(self.start_of(period))) + 1;

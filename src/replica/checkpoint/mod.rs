@@ -53,9 +53,11 @@ pub(crate) enum CheckpointState {
 
 #[derive(Default)]
 pub(super) struct CheckpointProgress {
-    /// The committer's last ticket when the last checkpoint ended.
+    /// The latest commit ticket at the end of the last checkpoint. The number of tickets issued since then determines when the
+    /// next checkpoint is due.
     written_at: AtomicU64,
-    /// Restored regions that are not warmed up yet, each with the next row to read.
+    /// The regions restored from a checkpoint whose keys are not yet all loaded into the row cache and the expiry index, each
+    /// with the next row to load.
     cold: Mutex<Vec<(Region, Bytes)>>,
 }
 
@@ -71,7 +73,8 @@ impl Replica {
 }
 
 impl Checkpoints<'_> {
-    /// Returns the number of rows from which scanning a region takes longer than reading a checkpoint.
+    /// Returns the minimum number of rows for which a region is worth a checkpoint. A smaller region is faster to scan at
+    /// startup.
     fn least_rows(&self) -> u64 {
         self.replica.pages.sizes().long_rows as u64
     }
@@ -117,7 +120,8 @@ impl Checkpoints<'_> {
     fn write_region(&self, state: &mut RegionState, region: Region) -> Result<bool, Fault> {
         let replica = self.replica;
         let needs_checkpoint = match state.checkpoint {
-            // A checkpoint skips the startup scan, which finds the oversized rows of storage format 2, so migrate those first.
+            // Write no first checkpoint while oversized rows of storage format 2 await migration. They are found by the startup
+            // scan, which skips regions that have a checkpoint.
             CheckpointState::Absent => {
                 state.clear.is_none()
                     && !state.is_miscounted
@@ -213,8 +217,8 @@ impl Checkpoints<'_> {
         Ok(())
     }
 
-    /// Loads the next keys of a restored region into the row cache, the expiry index and the list of range tombstones.
-    /// Returns false when all regions are done. Blocks.
+    /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
+    /// range tombstones. Returns false when all regions are done. Blocks.
     pub(crate) fn warm_up(&self) -> Result<bool, Fault> {
         let mut cold = self.replica.checkpoint_progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {

@@ -58,7 +58,8 @@ pub(crate) struct LongWork {
 pub(super) struct Effort {
     region: Option<Region>,
     rows: Cell<usize>,
-    /// Whether to stop the operation once it becomes long-running.
+    /// Whether to abort the operation once it becomes long-running, so that it can restart with a reservation of its keys instead
+    /// of the region's lock.
     stops: bool,
     stopped: Cell<Option<Stop>>,
     long: RefCell<Option<Held>>,
@@ -72,7 +73,8 @@ pub(super) struct Effort {
 pub(super) enum Stop {
     /// The operation is long-running, and must restart with a reservation of its keys.
     Long,
-    /// The operation accessed a key that it neither declared nor holds, and must restart with all keys.
+    /// The operation accessed a key that it neither declared nor holds, and must restart with exclusive access to the whole
+    /// region.
     Strayed,
     /// The operation needs more memory than is available, and fails without a restart.
     NoMemory,
@@ -174,14 +176,15 @@ fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bo
 }
 
 impl Effort {
-    /// Starts counting rows, after the region's lock is acquired.
+    /// Starts counting the rows that an operation accesses, to detect that it is long-running. Call it after locking the region.
     #[inline]
     pub(crate) fn begin(&mut self, region: Region) {
         self.region = Some(region);
         self.rows.set(0);
     }
 
-    /// Resets the tracking, before the region's lock is released.
+    /// Clears the finished operation's stop reason and memory accounting, so that the next one does not inherit them. Call it
+    /// before releasing the region's lock.
     #[inline]
     pub(crate) fn end(&mut self) {
         self.begin_commit();
@@ -208,7 +211,8 @@ impl Effort {
         self.grow(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
-    /// Prevents further stops, because the operation is about to change rows.
+    /// Marks the start of the commit. The operation is about to change rows, so it can no longer be aborted for running too long
+    /// or using too much memory.
     #[inline]
     pub(crate) fn begin_commit(&mut self) {
         (self.stops, self.may_refuse) = (false, false);
@@ -257,7 +261,8 @@ impl Effort {
         Ok(())
     }
 
-    /// Registers all keys of the locked region as held. `announces` also runs the [`OnLongWork`] callback, once per operation.
+    /// Records in `all` that this long-running operation holds every key of its locked region. If `announces` is set, also runs
+    /// the [`OnLongWork`] callback. Does nothing if the operation is already recorded.
     pub(crate) fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
@@ -274,7 +279,8 @@ impl Effort {
 }
 
 impl Held {
-    /// Runs the [`OnLongWork`] callback on the operation's thread. May block briefly.
+    /// Reports that the operation has become long-running, by calling [`OnLongWork`] on the operation's thread. May block
+    /// briefly.
     pub(crate) fn announce(&mut self) {
         self.announcement = self
             .all

@@ -26,8 +26,8 @@ use crate::replica::region_table::{Locked, RegionTable};
 /// The keys that a command declares, and its expected duration.
 #[derive(Clone, Copy)]
 pub(crate) struct Demand<'a> {
-    /// Returns the declared keys; called only if a long-running operation is involved. A command that accesses other keys
-    /// restarts with all keys.
+    /// Computes the command's declared keys. It is called only if this command or another needs a key reservation. A command that
+    /// then accesses an undeclared key restarts, and reserves all keys of the region.
     pub(crate) keys: &'a dyn Fn() -> KeySet,
     pub(crate) length: Length,
     /// Whether the operation may be refused for lack of memory, as client commands may.
@@ -39,9 +39,9 @@ pub(crate) struct Demand<'a> {
 pub(crate) enum Length {
     /// Starts under the region's lock, and restarts with a key reservation if it runs long.
     Unknown,
-    /// Reserves its keys immediately.
+    /// Expected to run long, so it reserves its keys from the start instead of running under the region's lock.
     Long,
-    /// Keeps the region's lock however long it runs.
+    /// The operation holds the region's lock until it ends, and never switches to a key reservation.
     Any,
 }
 
@@ -97,8 +97,8 @@ impl Access<'_> {
         })))
     }
 
-    /// Claims the dots up to `last` for a draft. Returns false if they are unavailable; the draft must then be evaluated again
-    /// with newly reserved dots.
+    /// Claims the dot counters up to `last`, which a draft has used. Returns false if another command has issued dots meanwhile
+    /// or the actor has changed. This call then reserves a new range, with which the caller must evaluate the command again.
     #[inline]
     pub(crate) fn take_dots(&mut self, last: u64) -> bool {
         match self {

@@ -147,7 +147,7 @@ impl NewBlob {
         })
     }
 
-    /// Appends bytes. Blocks.
+    /// Appends `bytes` to the blob. Blocks the thread on disk I/O.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.written += bytes.len();
         self.writer.write(bytes).map_err(unwritten)

@@ -62,7 +62,7 @@ pub(super) fn deleted_key(id: u64) -> Bytes {
     [&[DELETED][..], &id.to_be_bytes()].concat().into()
 }
 
-/// The key range of all deletion markers.
+/// The key range of all deletion markers. Each marks a deleted large value whose pages have yet to be removed.
 pub(super) const DELETED_KEYS: Range<&[u8]> = &[DELETED]..&[DELETED + 1];
 
 /// Returns the value id in a deletion marker's key.

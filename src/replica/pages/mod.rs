@@ -124,7 +124,8 @@ impl Pages {
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 
-    /// Returns whether storing these bytes would have to write a blob under the region's lock.
+    /// Returns whether `bytes` is large enough for a blob and has none yet. If so, call `prepare` first, to avoid writing the
+    /// blob under the region's lock.
     #[inline]
     pub(crate) fn needs_preparing(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob && !self.prepared.lock().contains_key(&place(bytes))

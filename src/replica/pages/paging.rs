@@ -16,7 +16,8 @@ use crate::model::Fault;
 use crate::model::text::load_open;
 use crate::storage::{Change, Damage, Space};
 
-/// The pages of a value are removed in the batch that deletes it if there are at most this many, and no sectors.
+/// If a deleted value has at most this many pages and no sectors, its pages are removed in the same write batch. Otherwise they
+/// are removed later, in the background.
 const REMOVED_AT_ONCE: usize = 128;
 
 /// The page and blob changes of one batch. They take effect in [`Pages::submitted`].
@@ -62,7 +63,7 @@ impl PageChanges {
     }
 }
 
-/// A view of the pages that includes changes not yet submitted.
+/// Writes pages of large values into `changes`. Its reads see those uncommitted changes on top of the stored pages.
 struct Writer<'a> {
     pages: &'a Pages,
     changes: &'a mut PageChanges,
@@ -150,7 +151,8 @@ impl Writer<'_> {
     fn write(&mut self, paged: &mut Paged, offset: usize, text: &Text) -> Result<(), Fault> {
         let len = text.len();
         paged.is_dense &= offset <= paged.len;
-        // Pages override blob extents, so a new extent can only go past the current end of the value.
+        // Store large data as a blob only when appending. Reads prefer pages to blobs, so within the existing value an old page
+        // could hide the new data.
         if len >= self.pages.sizes.blob && offset >= paged.len {
             let blob = self.pages.blob_of(text)?;
             paged.extents.push(Extent {

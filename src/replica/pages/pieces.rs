@@ -49,7 +49,8 @@ impl Pages {
         pieces.iter().map(keep).collect()
     }
 
-    /// Opens, and takes a reference to, each blob that a stored intent refers to.
+    /// Replaces the blob ids in a stored intent's `pieces` with open handles, and increments the blobs' reference counts so that
+    /// their files are kept.
     pub(in crate::replica) fn open_pieces(&self, pieces: &mut [Text]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {

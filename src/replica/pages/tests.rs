@@ -310,7 +310,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     let (_, cleared) = new(1);
     fill(&cleared);
     let (ticket, ()) = cleared.clear(REGION, false, drop).unwrap().unwrap();
-    // Overwrite the flushed value before it is purged.
+    // Overwrite the large value after the region is cleared but before its rows are purged.
     set(&cleared, noise(1, 0));
     cleared.committer().commit_pending();
     cleared

@@ -28,7 +28,8 @@ pub struct Copied {
 pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
 impl RowReader<'_> {
-    /// Returns whether a row was deleted here: it is empty, although this replica has seen all versions of the given cell.
+    /// Returns whether this replica has deleted `row`: its clock contains every version in `said`, a backup's copy of the row,
+    /// but it now stores no version.
     pub(crate) fn has_removed(
         &self,
         region: Region,
@@ -61,8 +62,8 @@ impl RowReader<'_> {
         }))
     }
 
-    /// Returns two identical snapshots of a region's rows, with values fully loaded. Afterwards `tap` records exactly the changes
-    /// made after the snapshots.
+    /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
+    /// change recorder `tap` is reset for the region, so that it holds exactly the changes made after the snapshots.
     pub(crate) fn copy_region_twice(
         &self,
         region: Region,
@@ -72,7 +73,8 @@ impl RowReader<'_> {
             return Ok(None);
         };
         if let Some(tap) = tap {
-            // Discard the changes recorded before the snapshot. An error can be ignored, because the next read repeats it.
+            // Discard the changes recorded so far, because the snapshots include them. If the recorder has failed, the next
+            // `take` returns the same error.
             let _ = tap.take(region);
         }
         Ok(Some([

@@ -22,8 +22,9 @@ impl RowReader<'_> {
         texts.try_for_each(|text| self.make_text_sendable(state, text))
     }
 
-    /// Loads or opens the paged values of rows that were read without the lock, for sending. Such rows are read again, because
-    /// their pages may have changed; anti-entropy may send a row that is newer than its clock snapshot. Blocks.
+    /// Prepares rows with large values for sending, by loading or opening the values. The rows were read without the region's
+    /// lock and their pages may have changed, so they are read again. This is safe, since anti-entropy may send a row that is
+    /// newer than its clock snapshot. Blocks the thread.
     pub(in crate::replica) fn make_rows_sendable(
         &self,
         region: Region,

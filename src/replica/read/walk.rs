@@ -71,7 +71,7 @@ impl RowReader<'_> {
             }
         }
         if !spans.is_empty() {
-            // The scan reads only committed rows.
+            // Commit the queued writes first, since the scan reads only the store and would miss them.
             self.committer.commit_pending();
         }
         for (from, to) in spans {
@@ -184,7 +184,8 @@ impl RowReader<'_> {
             .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
         match (clear, cell.summary()) {
-            // The stored key summary may predate the range tombstone.
+            // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
+            // instead.
             (Some(_), Some(_)) => Ok((parts, self.cell(region, &row)?)),
             (clear, _) => Ok((parts, without_hidden(cell, clear))),
         }

@@ -19,7 +19,8 @@ use crate::ring::slot::Token;
 const ONE_IN: u64 = 8;
 /// The number of keys per region that one pass scans to find expired keys that were evicted from the expiry index.
 const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
-/// Limits for a region's list of keys with range tombstones: (entries kept under memory pressure, entries reloaded per batch).
+/// Each region lists in memory the keys whose range tombstones await cleanup. The first number is how many entries are kept when
+/// memory is short; the second is how many are later reloaded from the store at a time.
 const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
 
 impl Reclaimer<'_> {
@@ -71,7 +72,8 @@ impl Reclaimer<'_> {
                         return ControlFlow::Break(());
                     }
                     let end = end_of(cell).unwrap_or(u64::MAX);
-                    // Expired keys also count towards the earliest deadline, so that they are found again if deleting them fails.
+                    // Include already expired keys in the leaf's earliest deadline, so that the leaf is scanned again if deleting
+                    // them fails.
                     earliest = earliest.min(end);
                     due.extend((end < now).then_some(token));
                     visited += 1;
@@ -83,7 +85,8 @@ impl Reclaimer<'_> {
         Ok(due)
     }
 
-    /// Drops most rank counts and tracked range tombstones from memory. Call it when the row cache cannot shrink further.
+    /// Frees memory by shrinking each region's cache for rank lookups and its list of keys with range tombstones. Call it when
+    /// the row cache cannot shrink further.
     pub(crate) fn shed(&self) {
         for mut state in self
             .regions

@@ -45,7 +45,7 @@ impl Reclaimer<'_> {
         if due.is_empty() {
             return Ok(Vec::new());
         }
-        // The scan must see every key that is in the expiry index.
+        // Commit pending writes first, so that the scan of the store below finds every key that the expiry index reported as due.
         self.committer.commit_pending();
         let mut keys = Vec::new();
         let mut doubtful = Vec::new();
@@ -103,7 +103,8 @@ impl Reclaimer<'_> {
             (Some((row, _)), _) => RowKey::element_of(&row)
                 .first_chunk()
                 .map(|raw| u64::from_be_bytes(*raw)),
-            // The first row is hidden by a range tombstone, so let the caller scan past it.
+            // A range tombstone hides the first row of the field expiry index. Later rows may name expired fields, so return true
+            // to make the caller scan them.
             (None, Some(_)) => return Ok(true),
             (None, None) => None,
         };
@@ -122,8 +123,8 @@ impl Reclaimer<'_> {
         Ok(false)
     }
 
-    /// If rows hidden by the region's range tombstone still need purging, returns the commit ticket after which they are all in
-    /// the store.
+    /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
+    /// are in the store. Returns `None` if no purge is due.
     pub(crate) fn hidden_until(&self, region: Region) -> Option<Ticket> {
         self.regions
             .existing(region)
@@ -251,8 +252,8 @@ impl Reclaimer<'_> {
             .and_then(|summary| summary.hidden.clone()))
     }
 
-    /// Records that the versions in `hidden` were purged from the store. Versions hidden since then
-    /// remain to be purged.
+    /// Updates a key's summary after the versions with the dots in `hidden` were purged from the store. If a range tombstone has
+    /// hidden more versions meanwhile, the key stays marked for purging.
     pub(crate) fn purged_key(
         &self,
         region: Region,
@@ -279,7 +280,8 @@ impl Reclaimer<'_> {
         self.apply_path.store_head(&mut state, head, after)
     }
 
-    /// Returns a key's range tombstones with their dots. The result is empty until the rows that they hide are purged.
+    /// Returns a key's range tombstones, each with its own dot, as candidates for removal. Returns none while rows that they hide
+    /// are still stored, since those rows would reappear.
     pub(crate) fn cleared(&self, region: Region, head: &Bytes) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
         let hidden = cell
@@ -328,9 +330,9 @@ impl Reclaimer<'_> {
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
 
-    /// Returns whether a purged collection still has saved counter totals.
-    /// [`Replica::take_off`](crate::replica::Replica::take_off) may process them once all owners have the range tombstone and
-    /// this replica has all their earlier writes.
+    /// Returns whether a deleted and purged collection still records the totals that its counters had.
+    /// [`Replica::take_off`](crate::replica::Replica::take_off) may subtract these from concurrently incremented counters once
+    /// all owners have the range tombstone and this replica has all their earlier writes.
     pub(crate) fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(cell

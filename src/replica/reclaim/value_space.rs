@@ -35,7 +35,8 @@ impl Reclaimer<'_> {
         if self.pages.reclaim()? {
             return Ok(true);
         }
-        // Moving a value into pages temporarily doubles its disk usage.
+        // Move values into pages only while the disk is healthy and not full, because a move temporarily doubles the value's disk
+        // usage.
         let is_healthy = self.intake.check_healthy().is_ok();
         let Some((region, row)) = is_healthy.then(|| self.overgrown.0.lock().pop()).flatten()
         else {

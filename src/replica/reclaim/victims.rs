@@ -119,7 +119,7 @@ impl VictimPicker {
         let average = sum(&RegionSize::bytes).checked_div(keys)?.max(1);
         let count = bytes.div_ceil(average).min(MOST_VICTIMS);
         let to_read = ((count * samples).max(SAMPLE.0) * keys / eligible).min(SAMPLE.1);
-        // Samples are read from the store, so it must contain all counted keys.
+        // Commit pending writes first: sampling reads the store directly, and would miss keys that the counts above include.
         replica.committer.commit_pending();
         let mut sample = Vec::new();
         for (region, size) in &regions {
@@ -148,7 +148,8 @@ impl VictimPicker {
         Some(sample)
     }
 
-    /// Reads the next keys of a region, and ranks those that may be evicted.
+    /// Samples a region's keys, continuing where the last sample ended. Returns the evictable ones with their eviction
+    /// priorities.
     fn read_run(
         &mut self,
         replica: &Replica,
@@ -209,7 +210,8 @@ fn rank(
     Some(match policy.order {
         EvictionOrder::Lru => (0, usage.used_ms(written)),
         EvictionOrder::Lfu => {
-            // After a restart or a failover, the last write is the only known use.
+            // After a restart or a failover, a key's last write is its only known access. So use at least the LFU counter of a
+            // key created at that time.
             let least = INITIAL_COUNT
                 .saturating_sub(decay_in(now.saturating_sub(written), rules.decay_minutes));
             (

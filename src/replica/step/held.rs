@@ -53,7 +53,8 @@ impl<'a> HeldRegions<'a> {
         effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
         HeldRegions {
             evaluator,
-            // Memory is tracked once per step; otherwise each region would count all of the thread's allocations.
+            // Check memory once for the whole step, not per region. Usage is measured per thread, so each region would also count
+            // the other regions' allocations.
             demand: Demand {
                 may_refuse: false,
                 ..demand
@@ -89,7 +90,8 @@ impl<'a> HeldRegions<'a> {
             .last_key_value()
             .is_none_or(|(last, _)| *last < region);
         if self.states.is_empty() || length == Length::Long {
-            // Ignore a busy-script error here: the wait before the step restarts reports it.
+            // The `BUSY` error for a region held by a slow script can be dropped here. The step waits for the region before it
+            // restarts, and gets the same error then.
             return in_order.then(|| evaluator.regions.access(region, self.demand).ok())?;
         }
         let mut state = evaluator.regions.lock_further(region, keys, in_order)?;
@@ -107,8 +109,8 @@ impl<'a> HeldRegions<'a> {
         self.effort.stopped().or_else(of_regions)
     }
 
-    /// Claims the draft's dots in every region. If this returns false, other dots were reserved and the draft must be evaluated
-    /// again.
+    /// Allocates the dots that the draft used in each region. Returns false if a concurrent command took some of them while the
+    /// region was unlocked. This call then reserves new dots, and the caller must evaluate the draft again to use them.
     pub(crate) fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
         let mut has_all = true;
         for (region, state) in &mut self.states {
@@ -119,8 +121,8 @@ impl<'a> HeldRegions<'a> {
         has_all
     }
 
-    /// Counts rows across all regions. If the step as a whole is long-running, registers its regions as held, so that other
-    /// requests wait asynchronously.
+    /// Adds `rows` to the number of rows that the step has processed in all its regions. Once that makes it long-running,
+    /// registers its regions as held, so that other requests wait asynchronously instead of blocking their threads.
     pub(crate) fn spend(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
         self.effort.spend(rows, long_work)?;
@@ -242,7 +244,7 @@ impl RowSource for HeldRegions<'_> {
                 RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));
             for (row, _) in page.iter().filter(|(row, _)| RowKey::is_head(row)) {
                 let row = Bytes::copy_from_slice(row);
-                // Skip flushed keys whose rows are not purged yet.
+                // Skip keys that `FLUSHDB` or `FLUSHALL` has deleted, but whose rows are not purged yet.
                 if kind_of_head(&*self.head(&row)?, 0).is_some() {
                     keys.extend(RowKey::decode(row).map(|row| row.key));
                 }

@@ -13,8 +13,8 @@ use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::region::RegionState;
 
 impl StepEvaluator<'_> {
-    /// Runs `change` over a draft without applying it, and adds the accessed keys to `used`. If anything changed, returns the
-    /// last dot and a delta for each locked region. `change` may be restarted.
+    /// Evaluates `change` in a draft without applying the result, and adds the accessed keys to `used`. Returns the result of
+    /// `change` and, if it wrote anything, each locked region's last issued dot and delta. `change` may be called more than once.
     pub(crate) fn draft_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,

@@ -23,7 +23,7 @@ use crate::replica::read::row_bounds;
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
 
-/// The maximum number of rows per batch that are deleted because the peer has deleted them.
+/// The maximum number of local rows that anti-entropy deletes in one batch, after finding that the peer has deleted them.
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 /// The rows of some Merkle leaves, in ascending order.
@@ -159,7 +159,8 @@ impl AntiEntropy<'_> {
         if !state.clock.covers(&peer.clock) {
             state.learn();
             let news = peer.clock.without(&state.clock);
-            // Notify concurrent syncs that these dots are superseded, because their peers may still hold the versions.
+            // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
+            // because the peers that they pull from may still hold those versions.
             state.syncs_in_flight.note_gone(&news);
             state.clock.join(&peer.clock);
         }

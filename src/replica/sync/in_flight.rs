@@ -29,7 +29,7 @@ pub(super) struct Pull {
     pub(crate) gone: Clock,
     /// The dots of versions that this pull deleted because the peer appeared not to hold them.
     pub(crate) dropped: Clock,
-    /// Whether all expected versions are verified to have arrived.
+    /// Whether this pull is verified to be complete: every version that it expected from the peer has arrived.
     is_proven: bool,
     /// The rows to compare again; `None` once there were too many to track.
     doubtful: Option<BTreeSet<Bytes>>,
@@ -59,11 +59,12 @@ impl SyncsInFlight {
         self.0.retain(|pull| !Arc::ptr_eq(&pull.peer, peer));
     }
 
-    /// Takes the rows that the pull from `peer` must compare again. Returns `None` if there were too many.
+    /// Removes and returns the rows that the sync from `peer` must compare again. Returns `None` if there were too many to track.
     pub(super) fn take_doubtful(&mut self, peer: &Arc<Snapshot>) -> Option<BTreeSet<Bytes>> {
         match self.0.iter_mut().find(|pull| Arc::ptr_eq(&pull.peer, peer)) {
             Some(pull) => pull.doubtful.as_mut().map(std::mem::take),
-            // The region was dropped meanwhile, so the clock join will fail anyway.
+            // The region was dropped during the sync. Nothing needs comparing, since merging the peer's clock will be refused
+            // anyway.
             None => Some(BTreeSet::new()),
         }
     }
@@ -73,14 +74,15 @@ impl SyncsInFlight {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
-    /// Returns an empty record for each sync in progress, in which a reservation tracks its own changes. No sync begins or ends
-    /// until [`SyncsInFlight::rejoin`].
+    /// Returns an empty record for each sync in progress. A reservation notes the versions that it removes there, since it works
+    /// without the region's lock. No sync begins or ends until [`SyncsInFlight::rejoin`] merges the records back.
     pub(crate) fn split_off(&self) -> SyncsInFlight {
         let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
         SyncsInFlight(self.0.iter().map(blank).collect())
     }
 
-    /// Reports the changes that a reservation tracked in `part` to the syncs in progress.
+    /// Merges `part`, from [`SyncsInFlight::split_off`], back in when a reservation ends, so that the syncs in progress know
+    /// which versions the reservation removed.
     pub(crate) fn rejoin(&mut self, part: &mut SyncsInFlight) {
         for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
             pull.gone.join(&part.gone);
@@ -95,7 +97,8 @@ impl SyncsInFlight {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
     }
 
-    /// Records versions that are deleted because the peer whose clock is `by` does not hold them.
+    /// Records that a pull deleted the local versions `dots` because its peer appeared not to hold them. `by` identifies the
+    /// pull: it is the clock in that peer's snapshot.
     pub(crate) fn note_dropped(&mut self, dots: &[Dot], by: &Clock) {
         for pull in self
             .0
@@ -110,8 +113,9 @@ impl SyncsInFlight {
         self.0.is_empty()
     }
 
-    /// Makes each sync compare `row` again if its peer had seen the newly arrived `dots`, and so may have deleted them. `by`
-    /// exempts the sync that delivered them, and must be that sync's own clock object, because it is compared by address.
+    /// Records that the versions `dots` have arrived in `row`. Each running pull whose peer had seen one of them must compare the
+    /// row again, because that peer may have deleted the version. If a pull delivered the versions itself, pass its peer's clock
+    /// as `by` to exempt it; the clock is matched by address, so a copy does not work.
     pub(crate) fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));
@@ -143,7 +147,7 @@ impl SyncsInFlight {
         }
     }
 
-    /// Returns whether a pull from `peer` is in progress and verified to be complete.
+    /// Returns whether a running pull of the snapshot `peer` has verified that all expected versions have arrived.
     pub(super) fn is_proven(&self, peer: &Snapshot) -> bool {
         self.0
             .iter()
@@ -165,7 +169,7 @@ mod tests {
     use crate::base::id::ActorId;
 
     #[test]
-    fn sync_cannot_complete_once_its_list_of_rows_to_recheck_overflows() {
+    fn sync_cannot_complete_if_too_many_rows_change_while_it_runs() {
         let dot = Dot::new(ActorId(1), 1);
         let mut clock = Clock::default();
         clock.add(dot);

@@ -19,11 +19,11 @@ use crate::metrics;
 use crate::model::Fault;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
-/// The maximum numbers of rows read (`READ`) and listed (`NAMED`) for one response.
+/// The limits for one page of [`HeldVersions`]: at most `READ` rows are scanned, and at most `NAMED` are returned.
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
 const NAMED: usize = if cfg!(test) { 3 } else { 1 << 12 };
 
-/// Row keys, each with the requested dots that the row still holds.
+/// The versions that a pull should have delivered and that the peer still holds, as (row key, dots).
 pub type DueRows = Vec<(Bytes, Vec<Dot>)>;
 
 /// One page of the versions that a peer holds and that a pull should have delivered.
@@ -33,7 +33,7 @@ pub struct HeldVersions {
     pub rows: DueRows,
     /// The row at which the next page starts.
     pub next: Option<Bytes>,
-    /// The region's incarnation after the rows were read.
+    /// The region's incarnation after the rows were read. It reveals whether the region was dropped or reopened during the sync.
     pub incarnation: u64,
 }
 
@@ -76,7 +76,8 @@ impl AntiEntropy<'_> {
                 break;
             }
         }
-        // Read the incarnation after the rows, so that the requester detects a concurrent drop of the region.
+        // Read the region's incarnation last. If the region was dropped while its rows were being read, the requester then sees a
+        // changed incarnation.
         Ok(HeldVersions {
             rows,
             next,
@@ -90,7 +91,7 @@ impl AntiEntropy<'_> {
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
-    /// Returns the rows that pulls have missed since the node started: 0 unless something is wrong.
+    /// Returns how many rows anti-entropy pulls were found to have missed since the node started. In correct operation this is 0.
     pub(crate) fn missed(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }

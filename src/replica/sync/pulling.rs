@@ -21,7 +21,8 @@ pub struct Pulling {
 }
 
 impl Replica {
-    /// Starts tracking versions that arrive from other nodes. Call it before comparing anything.
+    /// Registers an anti-entropy pull from `peer`, so that versions which reach the region during the pull are recorded. Call it
+    /// before comparing any rows with the peer.
     pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> Pulling {
         let mut state = self.regions.lock(region);
         let had = state.clock.clone();
@@ -61,14 +62,15 @@ impl Pulling {
             .has_doubts(&self.peer)
     }
 
-    /// Takes the rows that must be compared with the peer's again. `None` if there were too many.
+    /// Returns and clears the set of rows that this pull must compare with the peer's again. Returns `None` if there were too
+    /// many to track.
     pub(crate) fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
         let mut state = self.replica.regions.lock(self.region);
         state.syncs_in_flight.take_doubtful(&self.peer)
     }
 
-    /// Returns the dots to verify: those that only the peer had seen when the pull began, and those that the pull has deleted
-    /// because the peer appeared not to hold them.
+    /// Returns the dots that must be checked with the peer to prove that this sync lost no version: those that only the peer had
+    /// seen at the start, and those that the sync deleted because the peer appeared not to hold them.
     pub fn due(&self) -> Clock {
         self.with(|pull| {
             let mut due = pull.peer.clock.without(&pull.had);
@@ -78,7 +80,7 @@ impl Pulling {
         .unwrap_or_default()
     }
 
-    /// Returns the peer's rows with an expected version that is missing here and not known to be superseded.
+    /// Returns the rows in `held` for which the peer has a version that this replica neither holds nor knows to be superseded.
     pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
         let mut missing = Vec::new();
         for (row, dots) in held {
@@ -86,7 +88,7 @@ impl Pulling {
                 missing.push(row.clone());
             }
         }
-        // If the store has failed meanwhile, the check may have seen uncommitted rows.
+        // Return an error if the store has failed meanwhile: rows that the loop found present may never reach the disk.
         self.replica.intake.check_sound()?;
         Ok(missing)
     }

@@ -101,7 +101,8 @@ impl RangeFindings {
 pub enum Next {
     /// Send these ascending key ranges to the peer, and pass its response to [`Comparison::receive`].
     Ask(Vec<Described>),
-    /// Merge these empty rows, which deletes the local versions that the peer has seen and deleted.
+    /// Merge these rows, which the peer does not have, as empty cells. That deletes the local versions that the peer has seen and
+    /// deleted.
     Merge(LeafRows),
     Done,
 }
@@ -223,8 +224,8 @@ impl Comparison {
                 Some(Left::Unsaid(piece)) => vec![piece],
                 Some(Left::Unread(key_range)) => {
                     let (pieces, rest) = replica.anti_entropy().cut(region, key_range)?;
-                    // If part of the range is left unread, the scan has used up this request's row limit, possibly on hidden
-                    // rows.
+                    // A scan that stopped early has reached the row limit, even if it read only hidden rows. Charge the whole
+                    // limit to this request.
                     read += if rest.is_some() { READ } else { 0 };
                     self.left.extend(rest.map(Left::Unread));
                     pieces
@@ -292,7 +293,8 @@ impl Comparison {
             .filter(|(at, row)| is_compared(*at, row))
             .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
-        // If the peer has a different version of a row, that version replaces the empty placeholder inserted above.
+        // Rows whose local version the peer lacks were entered above as empty cells. Overwrite those for which the peer sent its
+        // own version.
         rows.extend(found.rows);
         let (differing, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
             found.differing.into_iter().collect(),
@@ -315,11 +317,11 @@ impl Comparison {
     }
 }
 
-/// The validated position at which a partial response ended.
+/// The position at which a peer stopped comparing the requested key ranges, checked to lie within them.
 struct End {
-    /// The index of the last requested range that the response reached.
+    /// The index, among the requested key ranges, of the range in which the response ended.
     at: usize,
-    /// The first row of that range that was not compared.
+    /// The first row in range `at` that the peer did not compare.
     row: Bytes,
 }
 
@@ -418,7 +420,8 @@ impl AntiEntropy<'_> {
             }
         }
         self.reader.make_rows_sendable(region, &mut found.rows)?;
-        // Read the incarnation last: this waits for, and so detects, a concurrent drop of the region.
+        // Read the region's incarnation after its rows. The read waits for a concurrent drop of the region to finish, so a drop
+        // during the scan shows as a changed incarnation.
         found.incarnation = self.incarnation(region);
         Ok(found)
     }
@@ -449,9 +452,10 @@ impl AntiEntropy<'_> {
 struct Cutter {
     /// Each range's lower bound, row count and digest.
     pieces: Vec<(Bytes, u64, u128)>,
-    /// How many times the range length was doubled by merging pairs.
+    /// How many times neighbouring ranges were merged in pairs to limit their number. Each merge doubles the rows per range.
     doubled: u32,
-    /// The first few row keys with their hashes. If the range has no other rows, the hashes are sent instead of a digest.
+    /// The keys and hashes of the first few rows. If these are all the rows in the key range, the peer is sent this list instead
+    /// of one digest for the range.
     named: Vec<(Bytes, u128)>,
     last: Vec<u8>,
 }

@@ -16,7 +16,7 @@ use crate::base::id::{Db, NodeId};
 use crate::base::kind::Kind;
 use crate::peer::Awaited;
 
-/// Identifies a blocked client by its node and an id that this node assigned.
+/// Identifies a blocked client: the node to which it is connected, and an id assigned by that node.
 pub(crate) type WaiterId = (NodeId, u64);
 
 /// The awaited key, and the type that it must hold; `None` if any change wakes the client.
@@ -180,7 +180,8 @@ impl Queues {
             .collect()
     }
 
-    /// Returns how many keys have blocked clients, and how many of those have a client that also wakes on deletion.
+    /// Returns the number of keys with blocked clients, and how many of those have a client that is also unblocked if the key is
+    /// deleted, as in `XREADGROUP`.
     pub(crate) fn key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
@@ -205,7 +206,8 @@ impl Queues {
         Some(queue.serving.clone())
     }
 
-    /// Returns whether the key was marked as changed, clears the mark, and stores `seen` as the fingerprint of its contents.
+    /// Returns whether a key has changed since its blocked clients were last woken, and resets that flag. Also stores `seen`, the
+    /// fingerprint of the key's current contents.
     pub(super) fn take_stirred(&self, wanted: &Wanted, seen: Bytes) -> bool {
         let mut state = self.state.lock();
         state.queues.get_mut(wanted).is_some_and(|queue| {
@@ -267,7 +269,8 @@ impl Waiter {
         };
     }
 
-    /// Returns the hash of the client's request, if the client has retried, found nothing and is blocked again.
+    /// Returns the hash of the client's wait condition if its retry found no data and it is blocked again. Other clients with the
+    /// same hash would find none either, and need not be woken.
     pub(super) fn asked_in_vain(&self) -> Option<u128> {
         self.question
             .filter(|_| matches!(*self.turn.lock(), Turn::Awaited(_)))
@@ -289,7 +292,7 @@ impl Waiter {
 }
 
 fn wake(sender: oneshot::Sender<u64>, key: u64) -> Turn {
-    // A client that has dropped its receiver is removed when the wait for its retry times out.
+    // Sending fails if the client has stopped waiting. It then never retries its command, and is dequeued after a timeout.
     let _ = sender.send(key);
     Turn::Taken
 }
@@ -376,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_lost_its_queue_position_retries_immediately() {
+    fn a_blocked_client_that_re_registers_is_woken_at_once_if_its_queue_entry_is_gone() {
         let queues = Queues::default();
         assert_eq!(
             queues.enter((NODE, 1), awaited(&["a"], true)).try_recv(),

@@ -75,7 +75,8 @@ impl Waiters {
         let is_known = !script::is(task.spec) && !transaction::has_scripts(&task);
         let touched = (is_known && self.queues.any()).then(|| self.fed_by(&task));
         let started = start(task);
-        // Check for blocked clients after the write: a client that blocks later will see the written data itself.
+        // Check for blocked clients only after starting the write, so that none is missed. A client that blocks after this check
+        // will find the written data itself.
         if !self.queues.any() {
             return started;
         }
@@ -109,7 +110,8 @@ impl Waiters {
         self.serve_before_reply(wanted, task.spec.waits.is_some(), started)
     }
 
-    /// Filters the changed head rows down to those that may have new data for blocked clients.
+    /// Returns those of the changed head rows `heads` whose keys may now have data for blocked clients. Keys on which the command
+    /// itself blocks, such as the source of `BLMOVE`, are excluded.
     pub(in crate::replication) fn fed_heads(
         &self,
         task: &Task,
@@ -197,8 +199,9 @@ impl Waiters {
         fed.filter_map(|at| task.args.get(at).cloned()).collect()
     }
 
-    /// Wakes the clients of changed keys in a background task. Resolves when they have retried, or after `BLOCKED_TURN`. Unless
-    /// `patient`, does not wait for a queue that another task is serving.
+    /// Starts a task that wakes the clients blocked on the `wanted` keys. The returned future resolves when they have retried
+    /// their commands, or after `BLOCKED_TURN`. If another task is already waking a key's clients, the key is skipped unless
+    /// `patient` is set.
     fn serve(
         self: &Arc<Self>,
         wanted: Vec<Wanted>,
@@ -232,7 +235,8 @@ impl Waiters {
                 self.give_turns(wanted).await;
             }
             drop(held);
-            // Another task may have marked the key as changed, and failed to get the lock that this task held.
+            // Check again after unlocking. Another task may have changed the key, found the lock taken, and left it to this task
+            // to wake the clients.
             if !self.queues.is_stirred(wanted) {
                 return;
             }
@@ -377,7 +381,8 @@ struct Place {
     awaited: Awaited,
     /// The index of each key in the command's arguments.
     positions: Vec<usize>,
-    /// Yields the index of the key to retry; `None` if the queue position is lost.
+    /// Resolves when the blocked client is woken, with the index of the key to retry. Yields `None` if the coordinator has
+    /// dropped the client from its queue or cannot be reached.
     turn: BoxFuture<'static, Option<u64>>,
 }
 
@@ -422,8 +427,9 @@ impl Drop for Place {
 }
 
 impl Places {
-    /// Waits for a wake-up. Returns the index of the queue entry and, if only one key is to be retried, its argument index.
-    /// Returns `None` if a queue position is lost.
+    /// Waits until a coordinator wakes the blocked client. Returns the index of that coordinator's `Place` and, if only one key
+    /// is to be retried, that key's argument index. Returns `None` if a coordinator has dropped the client from its queue or
+    /// cannot be reached.
     async fn turn(&mut self) -> Option<(usize, Option<usize>)> {
         let turn = poll_fn(|context| {
             for (at, place) in self.0.iter_mut().enumerate() {
@@ -479,9 +485,9 @@ pub(crate) fn from_then_on(task: Task, reply: Reply) -> Task {
     }
 }
 
-/// Blocks a command that found nothing, until it finds data or `ended` resolves. `ended` is not
-/// polled while data may be on its way to the client. `current` yields this node's coordinator,
-/// which may be replaced.
+/// Blocks a command such as `BLPOP` until it finds data or `ended` resolves. `ended` is not polled while data may be on its way
+/// to the client, because cancelling then could lose a popped element. `current` returns this node's `Coordinator`, which may be
+/// replaced during the wait.
 pub async fn wait<E>(
     current: impl Fn() -> Arc<Coordinator>,
     task: Task,
@@ -499,7 +505,7 @@ pub async fn wait<E>(
         let coordinator = current();
         let queues = coordinator.waiters.queues.clone();
         let mut places = coordinator.waiters.take_places(&task, waits);
-        // Data may have arrived before the client was queued.
+        // Try the command again: data that arrived just before the client was queued would not wake it.
         let mut tried = try_command(coordinator, task.clone()).await;
         loop {
             match tried {

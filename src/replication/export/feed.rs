@@ -127,7 +127,8 @@ async fn open_feed(
     Ok(())
 }
 
-/// Refuses regions of which this node may lack acknowledged writes. Stand-ins do not count: they have no old keys.
+/// Fails unless this node owns each region and enough of its owners are available, since the export could otherwise miss
+/// acknowledged writes. Stand-ins do not count, because they lack keys written before the outage.
 fn check_exportable(coordinator: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
     coordinator.replica.intake().check_sound()?;
     let view = coordinator.view.load();
@@ -295,7 +296,8 @@ fn changes_of(
     region: Region,
     version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
-    // This dummy read fails if the region could not be locked, before the export's buffered changes are consumed.
+    // Read a dummy key to fail early if the region could not be locked. Failing after `tap.take` would lose the export's buffered
+    // changes.
     view.cell(b"")?;
     let mut changes = Changes::new(version);
     for (head, dirty) in tap.take(region)? {

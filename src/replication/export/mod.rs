@@ -91,7 +91,8 @@ pub struct Export {
     sources: Vec<NodeId>,
 }
 
-/// One pass over all nodes of an export. The first yields the snapshot, and each later one the changes made before it began.
+/// One pass that reads from every node of an export. The first pass yields the snapshot; each later pass yields the changes since
+/// the previous one, including all that were made before it began.
 pub struct Round<'a> {
     export: &'a Export,
     sources: &'a [NodeId],
@@ -170,7 +171,8 @@ impl Export {
         Ok(sum)
     }
 
-    /// Begins the export's next pass over all nodes. The previous pass must have been read to its end.
+    /// Returns a reader that fetches the export's data from each node in turn: the snapshot on the first call, and new changes on
+    /// later calls. The previous reader must have been read to its end.
     pub fn round(&self) -> Round<'_> {
         Round {
             export: self,
@@ -216,7 +218,8 @@ impl Drop for Export {
 }
 
 impl Round<'_> {
-    /// Returns the export's next chunk, which may be empty, or `None` at the end of this pass.
+    /// Returns the export's next chunk, which may be empty, or `None` once every source node has finished its snapshot or current
+    /// batch of changes.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
         let Some((node, others)) = self.sources.split_first() else {
             return Ok(None);

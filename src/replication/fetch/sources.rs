@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_transfer_table_accepts_a_new_entry_after_an_idle_one_is_dropped() {
+    async fn at_the_transfer_limit_a_new_transfer_is_refused_until_an_idle_one_is_dropped() {
         let sources = SourceTable::<char, 2>::default();
         assert!(sources.insert(1, 'a') && sources.insert(2, 'b') && !sources.insert(3, 'c'));
         tokio::time::sleep(Duration::from_secs(2)).await;

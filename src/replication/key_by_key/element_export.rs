@@ -62,7 +62,7 @@ pub(crate) struct KeyOutline {
     pub(crate) image: Option<Image>,
     /// Whether the key holds collections.
     pub(crate) more: bool,
-    /// When the collections expire.
+    /// The expiry time of the key's collections.
     pub(crate) ends: Deadline,
 }
 
@@ -147,8 +147,9 @@ fn put(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(1))
 }
 
-/// `.FILL key over deadline text exported …`: writes collection elements and returns their count. If `over` is 1, deletes the key
-/// first. `deadline` sets the collections' expiry time unless it is `-`. `text` is 1 if the key also holds a string.
+/// The internal command `.FILL key over deadline text element …`, which writes elements copied from another key and returns their
+/// count. If `over` is 1, the key is deleted first. `deadline` is the expiry time, or `-` to set none. `text` is 1 if the key
+/// also holds a string as a concurrent value.
 fn fill(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     if call.arg(2) == "1" {
@@ -252,7 +253,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_exported_element_survives_its_encoding(
+        fn exported_element_encoding_round_trips(
             name: Vec<u8>,
             winner: Vec<u8>,
             siblings in proptest::collection::vec((any::<Vec<u8>>(), proptest::option::of(0u64..99)), 0..3),

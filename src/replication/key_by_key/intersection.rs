@@ -23,7 +23,8 @@ impl Fallback<'_> {
     /// Counts the members common to all keys. Also accepts sorted sets if `kind` is `Zset`.
     pub(super) async fn count_common(self, kind: Kind) -> Result<Finished, Finished> {
         if !self.is_well_formed() {
-            // Run the full command, because a type error may take precedence over the syntax error.
+            // The arguments are invalid. Let the normal handler choose the error, because `WRONGTYPE` may take precedence over
+            // the syntax error.
             return self.read_gathered().await;
         }
         let keys: Vec<&Bytes> = self.task.call().keys().collect();

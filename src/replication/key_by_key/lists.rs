@@ -49,8 +49,8 @@ impl Fallback<'_> {
             return Ok(Reply::Nil.into());
         }
         self.plain("LLEN", [target.clone()]).await?;
-        // Use `BLPOP` or `BRPOP`, which do not block here. A plain pop would delay its reply until woken clients have retried,
-        // and this command may itself be such a retry.
+        // Pop with `BLPOP` or `BRPOP`, which never block when run internally. `LPOP` and `RPOP` reply only after the blocked
+        // clients that they wake have retried. This command may be such a retry, and would then wait for itself.
         let pop = if from == End::Left { "BLPOP" } else { "BRPOP" };
         let taken = self.plain(pop, [source.clone(), "0".into()]).await?;
         let Reply::Array(mut popped) = taken.reply else {

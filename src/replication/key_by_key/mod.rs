@@ -56,7 +56,8 @@ impl Coordinator {
             );
         }
         let (this, regions) = (self.clone(), regions.to_vec());
-        // Run long commands in their own task, so that they survive a client disconnect. `DYNAMO.TRACE` misses their events.
+        // Run long commands in their own task, so that a client disconnect cannot cancel them halfway. `DYNAMO.TRACE` does not
+        // record events from that task.
         let is_long = task.spec.across == Across::Gather || task.args.len() >= MANY_ARGUMENTS;
         let work = async move {
             match task.spec.across {
@@ -80,7 +81,7 @@ impl Coordinator {
     }
 }
 
-/// One command that runs as several commands of one region each.
+/// Runs a command whose keys span regions as several single-region commands, without atomicity.
 #[derive(Clone, Copy)]
 pub(super) struct Fallback<'a> {
     coordinator: &'a Arc<Coordinator>,
@@ -199,7 +200,7 @@ impl Fallback<'_> {
         let there = self
             .plain("SISMEMBER", [source.clone(), member.clone()])
             .await?;
-        // The target's type is checked only if the source exists.
+        // As in Redis, reply 0 if the source key is missing, even if the target key has the wrong type.
         if self.read_image(&source).await?.is_none() {
             return Ok(Reply::Int(0).into());
         }
@@ -647,7 +648,7 @@ impl RowSource for Gathered {
     }
 }
 
-/// Builds a cell from a value and its siblings, giving the visible value the highest dot.
+/// Builds a cell from a value and its siblings. The winning value gets the highest dot, so that reads still return it.
 fn cell_of(image: &Image) -> Cell {
     let values = image.siblings.iter().chain([&image.winner]);
     Cell::of(values.zip(1..).map(|((data, deadline), counter)| {

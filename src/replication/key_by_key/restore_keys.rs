@@ -67,7 +67,8 @@ impl Coordinator {
                 .collect();
             fallback.run_internal(db, ".FILL", args).await?;
         }
-        // If the key has still not been overwritten, all its backed-up elements have expired and nothing was written.
+        // The first write clears `overwrites`. If it is still set, nothing was written, because all backed-up elements of the key
+        // have expired.
         Ok((!overwrites).then_some(true))
     }
 

@@ -21,7 +21,8 @@ use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::Coordinator;
 use crate::replication::repair::sync::SyncError;
 
-/// A delayed delta joins per-row wait queues: those of its rows with large values, and at most this many others.
+/// A delayed delta waits in one queue per row. It joins the queues of only this many leading rows, and of all its rows with large
+/// values.
 const ROWS_IN_LINE: usize = 256;
 
 /// Whether a delta is small and need not queue behind large work.
@@ -74,7 +75,8 @@ pub(crate) fn receive(
     .boxed()
 }
 
-/// Fetches the large values and patch bases of a delta, and applies it. The caller must be first in the queues of its rows.
+/// Fetches a delta's large values, and any missing versions that its patches modify, then applies the delta. The caller must
+/// first wait for the requests queued ahead of it on the same rows.
 async fn complete_and_apply(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
@@ -103,8 +105,8 @@ async fn complete_and_apply(
     }
 }
 
-/// Fetches a row whose patches cannot be applied because the base version is missing. The sender has the patched versions, or has
-/// superseded them.
+/// Fetches a row from a delta's sender, because this replica lacks the base version to which the delta's patches apply. The
+/// sender has either the resulting versions or ones that supersede them.
 async fn fetch_patched(
     coordinator: &Coordinator,
     (from, region): (NodeId, Region),
@@ -130,8 +132,8 @@ async fn fetch_patched(
     {
         return Ok(());
     }
-    // Ask the sender whether the patched versions that are still missing have been superseded. Ignore any newer versions in its
-    // response, since queued deltas will deliver them.
+    // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
+    // newer versions in its response, since queued deltas will deliver them.
     let mut later = coordinator
         .syncs
         .ask_row(from, region, row, patches)

@@ -76,8 +76,8 @@ pub(crate) fn answer_lent(
         let transfers = &coordinator.transfers;
         let (encoded, asked_ms) = match transfers.fetch_message(from, loan, !is_delta).await {
             Ok(fetched) => fetched,
-            // Return an error reply: after a refusal the sender would try another node, which would forward the command here
-            // again.
+            // Fail the forwarded command with an error for its client. If the request were merely refused, the sender would try
+            // another node, which would forward it here again.
             Err(TransferError::Fault(fault)) if !is_delta => {
                 let finished = Finished::from(CommandError::from(fault));
                 return finished.into_response(&coordinator.view.load(), from);
@@ -92,7 +92,8 @@ pub(crate) fn answer_lent(
                 answer_in_order(handler, from, request, region, place).await
             }
             (Some(Ok(mut request @ Request::Command(CommandRequest::Execute { .. }))), None) => {
-                // Extend the deadline by the transfer time, since the sender restarts its timeout with each part.
+                // Extend the command's deadline by the time spent fetching it, because the forwarding node restarts its own
+                // timeout whenever a chunk is fetched.
                 if let Request::Command(CommandRequest::Execute {
                     until_ms: Some(until_ms),
                     hops: 1,
@@ -133,7 +134,8 @@ async fn answer_in_order(
     let coordinator = handler.coordinator();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     coordinator.transfers.await_keys(region, keys).await;
-    // Report progress until a large delta has also been freed, which is slow and happens after its region is unlocked.
+    // Keep reporting progress to peers, so that they extend their timeouts, until a large delta's memory is freed. Freeing is
+    // slow, and happens after the region is unlocked.
     let in_progress = request
         .delta()
         .is_some_and(is_long)

@@ -20,7 +20,8 @@ const MOST_IN_LINE: usize = 65_536;
 /// The key of a queue: a row of a region, or the whole region if the row key is empty.
 type Line = (Region, Bytes);
 
-/// FIFO queues per row and per region. Only the tail of each non-empty queue is stored.
+/// FIFO queues, per row and per region, in which changes wait behind a large change. Only the tail of each non-empty queue is
+/// stored.
 #[derive(Default)]
 pub(crate) struct Lines {
     last: Mutex<BTreeMap<Line, Last>>,
@@ -30,7 +31,8 @@ pub(crate) struct Lines {
 /// The tail of a queue.
 struct Last {
     ended: watch::Receiver<()>,
-    /// For a region's queue, the keys of all requests that have entered since it was last empty.
+    /// The keys of all requests that have entered the queue since it was last empty, used to detect whether a new request would
+    /// overtake one of them. Set only in the queue of a whole region.
     keys: KeySet,
 }
 
@@ -145,7 +147,7 @@ mod tests {
     use crate::base::id::{Db, Partition};
 
     #[test]
-    fn request_waits_for_earlier_requests_in_all_its_queues() {
+    fn request_for_several_rows_waits_for_earlier_requests_on_each_of_them() {
         let region = Region {
             db: Db(0),
             partition: Partition(0),

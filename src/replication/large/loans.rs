@@ -20,7 +20,7 @@ pub(super) type Loans = SourceTable<Lent, MOST>;
 pub(super) struct Lent {
     /// The bytes, either in memory or readable on demand.
     pub(crate) text: Text,
-    /// The region whose timeouts are extended while the value is being fetched.
+    /// The region for which progress is reported while a peer fetches the value, so that commands waiting there do not time out.
     pub(crate) region: Option<Region>,
 }
 

@@ -124,7 +124,8 @@ impl LongReplies {
             .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
 
-    /// Opens several long replies on `node`, and combines them into one reply of name-value pairs.
+    /// Builds a reply of name-value pairs whose values are streamed from `node`. `kept` has each pair's name, and the shape and
+    /// id of the long reply that `node` keeps as its value.
     pub(in crate::replication) async fn named_at(
         &self,
         node: NodeId,

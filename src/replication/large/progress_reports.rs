@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn wait_ends_one_timeout_after_the_last_progress_in_its_region() {
+    async fn large_work_in_progress_extends_request_timeouts_only_in_its_own_region() {
         let progress = Progress::new(TIMEOUT);
         let work = progress.begin(region(1));
         tokio::spawn(async move {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn progress_report_includes_only_local_work() {
+    async fn progress_report_omits_regions_whose_progress_was_only_reported_by_peers() {
         let progress = Progress::new(TIMEOUT);
         progress.note_remote([region(2)].into_iter());
         let _work = progress.begin(region(1));

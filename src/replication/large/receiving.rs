@@ -72,8 +72,8 @@ struct Borrowed {
 }
 
 impl Transfers {
-    /// Fetches the large values of the rows in a peer's response. Hold the returned queue position until the rows are merged, so
-    /// that incoming patches wait for their base.
+    /// Fetches the large values of the rows in a peer's response. Returns a guard that holds back incoming patches to these rows.
+    /// Keep it until the rows are merged, since the patches may modify the fetched versions.
     pub(crate) async fn fetch_answered(
         &self,
         (peer, region): (NodeId, Region),
@@ -106,7 +106,8 @@ impl Transfers {
         self.fetch_loans(region, rows, loans, (None, all)).await
     }
 
-    /// Fetches the large pieces of an intent into blobs, reusing the local copies in `known`.
+    /// Fetches an intent's large values (`pieces`) from `peer` into local blob files. Values that this node already has are taken
+    /// from `known`, at the same index.
     pub(crate) async fn fetch_pieces(
         &self,
         (peer, region): (NodeId, Region),
@@ -147,8 +148,9 @@ impl Transfers {
         }
     }
 
-    /// Fetches an encoded message into memory. If `may_be_refused` is set, the message must fit the memory budget. Also returns a
-    /// lower bound on the local uptime at which the last part was requested.
+    /// Fetches a large encoded message from `peer` into memory, in chunks. If `may_be_refused` is set, fails if it exceeds the
+    /// memory budget. Also returns this node's uptime in milliseconds at or before the request for the last chunk, with which the
+    /// caller can extend a command's deadline by the transfer time.
     pub(crate) async fn fetch_message(
         &self,
         peer: NodeId,
@@ -240,7 +242,8 @@ impl Transfers {
         let mut parts = std::pin::pin!(borrowed.parts());
         while let Some(part) = parts.next().await {
             let part = part?;
-            // Time spent writing to disk counts as progress; time spent waiting for the peer does not.
+            // Report progress, which extends the timeouts of waiting commands, only while storing a part. Waiting for a stalled
+            // peer must not extend them.
             let _in_progress = progress.begin(region);
             if let Some(work) = work {
                 self.core.throttle.take_rows(work, 0, part.len()).await;

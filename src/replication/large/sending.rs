@@ -142,7 +142,8 @@ impl Transfers {
 
     /// Frees the data of a loan that the peer has finished fetching.
     pub fn end(&self, number: u64) {
-        // Free only the bytes. The loan stays in the table, because the time of its last read extends the sender's timeout.
+        // Free the bytes but keep the loan's entry: this node's timeout for the peer's response runs from the loan's last read,
+        // which the entry records.
         if let Some(text) = self
             .loans
             .with(number, |lent| std::mem::take(&mut lent.text))
@@ -229,7 +230,7 @@ impl Transfers {
 }
 
 impl LentCommand<'_> {
-    /// Returns when the peer last fetched a part of the command.
+    /// Returns when the peer last fetched a chunk of this large forwarded command.
     pub(crate) fn last_read(&self) -> Option<Instant> {
         self.transfers.loans.last_used(self.number)
     }

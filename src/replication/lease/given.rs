@@ -69,8 +69,8 @@ impl GivenLeases {
         let (Some(place), Ok(_)) = (self.place(partition), terms.adopt(partition, term)) else {
             return false;
         };
-        // A term or layout change is published before it checks the leases under this lock. So either it sees this lease, or the
-        // check below sees the change.
+        // A thread that changes the term or the layout publishes the change first, and then inspects the leases under this lock.
+        // So either that thread sees the new lease, or the check below sees the change and refuses the lease.
         let mut place = place.lock();
         let (view, now_ms) = (self.core.view.load(), self.core.env.uptime_ms());
         let is_taken = place.is_some_and(|it| it.holder != holder && it.until_ms > now_ms);
@@ -124,7 +124,8 @@ impl GivenLeases {
         let recalls = by_holder.into_iter();
         join_all(recalls.map(|(holder, terms)| self.recall(holder, terms))).await;
         self.outlast_forgotten().await;
-        // See rule 14 (read leases). No new lease is given under an earlier term than one that is stored.
+        // Assert that no read lease of an earlier term remains. This holds only for a term that is already stored, since until
+        // then such leases can still be granted. See rule 14 (read leases).
         for (partition, term) in terms {
             check!(
                 self.core.replica.terms().latest(*partition) < *term
@@ -134,7 +135,8 @@ impl GivenLeases {
         }
     }
 
-    /// Revokes leases by sending the later terms to their holder. Waits for expiry if the holder does not respond.
+    /// Revokes read leases by telling `holder` that the newer `terms` have replaced its own. If it does not confirm, waits until
+    /// the leases expire.
     async fn recall(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
         let left = || {
             let leases = terms.iter().filter_map(|it| self.against(it.0, it.1));

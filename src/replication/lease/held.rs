@@ -28,7 +28,7 @@ pub struct HeldLeases {
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
     /// The number of view changes that have invalidated leases.
     voided: AtomicU64,
-    /// When a read last needed a lease, and when one last asked for a renewal.
+    /// When a read last needed a read lease (`wanted_ms`), and when a read last requested a lease renewal (`urged_ms`).
     wanted_ms: AtomicU64,
     urged_ms: AtomicU64,
     urge: Notify,
@@ -43,7 +43,8 @@ struct Lessor {
     until_ms: u64,
 }
 
-/// How often leases had been invalidated when a request was sent. The response is ignored if that count has changed.
+/// The value of the lease invalidation counter when a lease was requested. If the counter has changed when the response arrives,
+/// the lease is outdated and is ignored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LeaseMark(u64);
 
@@ -92,7 +93,8 @@ impl HeldLeases {
         region: Region,
         replicas: usize,
     ) -> bool {
-        // A client that sets R above N − W + 1 wants to see writes with fewer than W acknowledgements, which leases do not cover.
+        // Leases can replace a quorum read only up to R = N − W + 1. A client that sets a higher R also wants to see writes with
+        // fewer than W acknowledgements, which the lease holder may lack.
         let most = to_meet_all(view.ring.owner_count(region), self.write_of(region));
         (2..=most).contains(&replicas) && self.hold_and_renew(view, region)
     }
@@ -134,8 +136,9 @@ impl HeldLeases {
         holding.map(|it| it.node).collect()
     }
 
-    /// Returns the uptime until which enough leases are valid. Their grantors plus this node must intersect every write quorum
-    /// and every quorum that grants a term.
+    /// Returns the uptime in milliseconds until which this node holds enough read leases on `region`, or 0 if it has too few.
+    /// There are enough if this node and the granting owners together intersect every write quorum and every quorum that grants a
+    /// term.
     fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
         // After a storage failure, this node may lack the rows of a committed step.
         if self.core.replica.committer().has_failed() {
@@ -145,7 +148,7 @@ impl HeldLeases {
         let write = self.write_of(region).clamp(1, owners.max(1));
         let needed = owners.saturating_sub(write).max(write - 1).max(1);
         let mut leases = self.leases(view, region);
-        // See rule 14 (read leases).
+        // Each lease counts as one owner below, so the leases must come from distinct peers. See rule 14 (read leases).
         check!(
             (0..leases.len()).all(|at| leases[at].node != view.me
                 && leases[..at].iter().all(|it| it.node != leases[at].node)),
@@ -200,7 +203,7 @@ impl HeldLeases {
 
     /// Records the leases that a peer has granted.
     pub fn take(&self, asked: &LeaseRequest, leased: &Leased) {
-        // Allow 1/16 for clock drift, and 1 ms for the resolution of each node's clock.
+        // Shorten the lease by 1/16 to allow for clock drift, and by 1 ms per node for clock resolution.
         let ms = (leased.ms - leased.ms / 16).saturating_sub(2);
         let until_ms = asked.asked_ms.saturating_add(ms);
         for partition in &leased.partitions {

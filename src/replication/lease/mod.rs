@@ -20,7 +20,8 @@ pub(crate) use self::held::HeldLeases;
 /// The maximum lease duration. Longer leases would save few pings, and delay every restart and takeover.
 const LONGEST_MS: u64 = 250;
 
-/// Returns the lease duration. It is short enough that a takeover has most of `timeout` left after waiting for expiry.
+/// Returns the duration of a read lease: at most a quarter of the peer timeout `timeout`. A new coordinator that must wait for a
+/// lease to expire thus has most of the timeout left.
 fn length_ms(timeout: Duration) -> u64 {
     LONGEST_MS.min(timeout.as_millis() as u64 / 4)
 }

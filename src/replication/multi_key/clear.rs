@@ -27,7 +27,8 @@ struct Clearing {
     fan_out: Box<FanOut>,
 }
 
-/// The [dots](crate::model::Delta::dot_of_clear) of range tombstones.
+/// For each flushed region, the [dot](crate::model::Delta::dot_of_clear) with which `WAIT` checks which replicas have applied the
+/// flush.
 type ClearDots = Vec<(Region, Dot)>;
 
 /// The pending response of a peer that was asked to clear regions.
@@ -79,7 +80,7 @@ impl Clearer<'_> {
                 self.clear_at(node, regions, None).await
             }
         });
-        // Some nodes may have cleared their regions although another failed.
+        // Report any failure as an unknown outcome, because other nodes may already have cleared their regions.
         let done: Result<Vec<_>, _> = join_all(asked)
             .await
             .into_iter()
@@ -112,7 +113,8 @@ impl Clearer<'_> {
         .boxed()
     }
 
-    /// Clears regions as their coordinator. Until `until_ms`, regions may be passed on to a new coordinator.
+    /// Deletes all keys of `regions` as their coordinator. If another node has taken over a region, forwards the request to it,
+    /// but only until this node's uptime reaches `until_ms`.
     pub async fn clear_here(
         self,
         regions: &[Region],
@@ -197,8 +199,9 @@ impl Clearer<'_> {
         successors.into_iter().map(ask).collect()
     }
 
-    /// Makes one try at clearing the regions. `whole` has the term under which this node caught up on each. Returns the regions
-    /// in which it has been deposed since: they need another try, because a range tombstone covers only locally known writes.
+    /// Makes one attempt to flush the regions. `whole` gives, for each region, the term under which this node collected all its
+    /// writes. Returns the regions whose term this node has since lost. They must be retried, because a flush deletes only the
+    /// writes that this node knows.
     async fn clear_once(
         self,
         regions: &[Region],
@@ -250,7 +253,8 @@ impl Clearer<'_> {
                 None => empty.extend(term.map(|term| (*region, term))),
             }
         }
-        // A later coordinator may have written to a region that is empty here.
+        // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
+        // keys that must be deleted too.
         deposed.extend(self.coordinator.leases.doubtful(&empty).await);
         deposed.extend(self.await_clears(clearing, deadline).await?);
         Ok(deposed)
@@ -258,8 +262,8 @@ impl Clearer<'_> {
 
     /// Waits until a quorum has stored each range tombstone. Returns the regions in which this node was deposed.
     ///
-    /// A peer that stalls under load loses its connection and the pending responses. So the same tombstones are resent for one
-    /// timeout after the first failure. They do not affect later writes.
+    /// An overloaded peer may lose its connection before it responds, so the tombstones are resent for up to one peer timeout
+    /// after the first failure. Resending is safe, because a tombstone does not delete later writes.
     async fn await_clears(
         self,
         mut clearing: Vec<Clearing>,

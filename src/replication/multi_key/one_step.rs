@@ -26,7 +26,7 @@ use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task, 
 /// The maximum number of keys to prefetch. More rows would be evicted from the CPU cache before use.
 const MOST_PREFETCHED: usize = 256;
 
-/// Starts work on several keys as one step.
+/// A handle for starting multi-key commands as one atomic step.
 #[derive(Clone, Copy)]
 pub struct MultiKey<'a> {
     coordinator: &'a Arc<Coordinator>,
@@ -43,8 +43,8 @@ impl Coordinator {
 }
 
 impl MultiKey<'_> {
-    /// Returns whether work on arbitrary keys can run as one step. The `REPORT` option rules this out, since it covers only one
-    /// partition.
+    /// Returns whether a command with keys in any partitions can run as one atomic step. It cannot with the `REPORT` option,
+    /// whose reply describes the replicas of only one partition.
     pub(crate) fn takes_steps(self, quorum: Quorum) -> bool {
         let view = self.core.view.load();
         (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
@@ -192,7 +192,8 @@ impl MultiKey<'_> {
             || regions.iter().any(|region| long_work.holds(*region, keys))
     }
 
-    /// Waits asynchronously until the step can run without blocking its thread.
+    /// Waits until no export pauses writes, no script holds `regions`, and no long command has reserved `keys`, so that the step
+    /// can run without blocking its thread.
     async fn await_regions(
         self,
         task: &Task,
@@ -225,7 +226,8 @@ impl MultiKey<'_> {
                     .evaluator()
                     .view_step(scope, |view| read(&task.call(), view))?;
                 trace::note(Step::Evaluated);
-                // Check the memory here: the reply shares its values with the cache, but encoding will copy them.
+                // Check that the reply fits under `maxmemory`. So far it shares its values with the cache, but encoding it will
+                // copy them.
                 if HEADROOM.is_limited() {
                     HEADROOM.check(reply.memory())?;
                 }
@@ -280,8 +282,9 @@ impl MultiKey<'_> {
     }
 }
 
-/// Returns whether a task that failed as one step must be rerun in non-atomic pieces. A command that exceeds memory as one step
-/// may fit key by key, and a large `DEL` must not be refused.
+/// Returns whether a task that failed as one atomic step must be rerun in non-atomic pieces: it needs another region, or it is a
+/// single command that ran out of memory. Such a command may fit key by key, which lets a large `DEL` succeed when memory is
+/// short.
 fn is_no_step(outcome: CommandOutcome, is_command: bool) -> bool {
     outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
         || is_command && outcome == CommandOutcome::NotDone(Obstacle::NoMemory)

@@ -24,7 +24,8 @@ pub(in crate::replication) struct Noted {
     pub(crate) monitored: ScriptLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
     pub(crate) expired: usize,
-    /// The digest corrections that hide this change's no-op writes from `WATCH`, by head row. Kept for rollback.
+    /// For each head row, the digest correction that keeps `WATCH` from seeing writes that changed nothing visible. They are kept
+    /// so that a rollback can undo them.
     pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 
@@ -126,7 +127,8 @@ impl Publisher {
         );
     }
 
-    /// Publishes the keyspace event of a command that wrote `key` through internal commands.
+    /// Publishes the keyspace event that the client's command declares for `key`. Used when the command was carried out as a
+    /// series of internal commands.
     pub(in crate::replication) fn notify_own(&self, task: &Task, key: &Bytes) {
         if self.classes().any() {
             self.notify([events::own(task.spec, task.db, key)]);

@@ -22,7 +22,8 @@ const AT_ONCE: usize = 16;
 /// The memory overhead charged per line.
 const LINE_BYTES: usize = 256;
 
-/// Returns the byte limit for a script's buffered lines, which is also the limit for unacknowledged lines.
+/// Returns the maximum bytes of `MONITOR` lines that one script may buffer. The same limit applies to lines that peers have not
+/// acknowledged.
 fn most_bytes() -> usize {
     (HEADROOM.limit() / 64).min(8 << 20)
 }
@@ -35,7 +36,7 @@ pub(in crate::replication) struct ScriptLines {
 }
 
 impl ScriptLines {
-    /// Adds a line, unless there are too many: the script may never end.
+    /// Buffers a `MONITOR` line for a script's command. Lines beyond the size limit are dropped, since the script may never end.
     pub(crate) fn push(&mut self, line: Bytes) {
         if self.bytes >= most_bytes() {
             return;

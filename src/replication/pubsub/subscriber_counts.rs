@@ -177,7 +177,7 @@ impl SubscriberCounts {
 }
 
 impl Own {
-    /// Returns the next update for a peer, and whether nothing is left after it.
+    /// Returns the next batch of subscriber counts to send to `peer`, and whether it is the last one pending.
     fn next_update(&mut self, env: &dyn Env, peer: NodeId) -> (CountUpdate, bool) {
         let series = self.series.entry(peer).or_insert_with(|| Series {
             id: env.random(),

@@ -72,13 +72,13 @@ impl ValueScrubber<'_> {
                 next = found.next;
             }
         }
-        // Clear the damage records of values that were repaired, overwritten or deleted. This must come last, since several rows
-        // may share a blob.
+        // Clear the damage records of values that were repaired, overwritten or deleted. Do so only after checking all rows,
+        // since another row may still refer to the same damaged blob.
         met.difference(&left).for_each(|part| damage.forget(part));
         Ok(left)
     }
 
-    /// Counts bytes that were read to check them, and waits for the throttle.
+    /// Adds `bytes` to the metric of scrubbed bytes, and waits until the background throttle allows more reading.
     pub(crate) async fn note_scrubbed(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);

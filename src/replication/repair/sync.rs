@@ -44,7 +44,7 @@ const fn side_by_side(work: Work) -> usize {
 /// Why this node could not catch up on the acknowledged writes of whole regions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CatchUpError {
-    /// The quorum needs more replicas than could be pulled from.
+    /// Too few replicas supplied their data to form a quorum.
     #[error("this node has not caught up with the others: too few replicas answered")]
     FewAnswers,
     /// The pull did not end in time.
@@ -89,7 +89,7 @@ pub enum SyncError {
     /// The region was dropped or rolled back on one side meanwhile.
     #[error("one of the two nodes dropped or rolled back the region during the sync")]
     Changed,
-    /// Verification found rows that had not arrived.
+    /// The check at the end of the sync found rows of the peer that the sync had not transferred.
     #[error("the sync missed some rows")]
     Missed,
     /// This node's rows could not be read or changed.
@@ -147,7 +147,8 @@ impl Syncs {
         self.catch_up_with_owners(regions).await.map(drop)
     }
 
-    /// Pulls missing writes before a scan ([`Syncs::catch_up`]). If too few owners respond, a sloppy quorum of R replicas must.
+    /// Pulls missing writes before a scan ([`Syncs::catch_up`]). For a region in which too few owners respond, pulls from a
+    /// sloppy quorum of R replicas instead, and fails if that is unavailable too.
     pub(crate) async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         for some in self
             .catch_up_with_owners(regions)
@@ -199,8 +200,8 @@ impl Syncs {
         Ok(())
     }
 
-    /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. Compares clocks,
-    /// because a stand-in's digest always differs.
+    /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. The need is decided by
+    /// comparing clocks, because a stand-in's Merkle digest always differs from an owner's.
     async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
             let Ok(Response::Snapshot(theirs)) = self
@@ -342,7 +343,8 @@ impl Syncs {
         self.sync_also(peer, partitions, &[], work).await
     }
 
-    /// Pulls differing rows from `peer` for this node's regions of `partitions`, and for those in `also` even if not owned.
+    /// Pulls the differing rows from `peer` for this node's regions of `partitions`. The regions in `also` are pulled too, even
+    /// if this node does not own them.
     async fn sync_also(
         &self,
         peer: NodeId,
@@ -466,9 +468,9 @@ impl Syncs {
         Ok(changed)
     }
 
-    /// Verifies that the pull missed no rows, and restores those that it did, before their absence
-    /// is taken for deletion. `differed` are the leaves that differed when the pull began, with the
-    /// peer's hashes.
+    /// Asks the peer for the versions that this pull should have delivered, and fetches any that are missing here. Otherwise they
+    /// would count as deleted once the clocks are joined. `differed` holds the Merkle leaves that differed when the pull began,
+    /// with the peer's hashes.
     async fn prove(
         &self,
         (peer, region): (NodeId, Region),
@@ -612,7 +614,8 @@ impl Syncs {
         Ok((brought, differing))
     }
 
-    /// Merges a peer's rows of these keys, including their elements, for a waiting command. Does not join clocks.
+    /// Fetches the keys whose head rows are `heads` from `peer`, with their elements, and merges them into this replica for a
+    /// command that needs them. The peer's clock is not joined, since the rest of the region is not compared.
     pub(in crate::replication) async fn level(
         &self,
         peer: NodeId,

@@ -38,12 +38,13 @@ const MOST: u64 = 1 << 30;
 /// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
 /// it.
 const CATCH_UP: u64 = 16 << 20;
-/// The longest that a coordinator's catch-up may delay background repairs by using up their shared rate limit.
+/// The most by which a coordinator's catch-up may overdraw the rate limit, as time at the current rate. Background repairs share
+/// that limit, so this bounds how long the overdraft delays them.
 const AHEAD: Duration = Duration::from_secs(1);
 /// The largest burst, as time at the current rate.
 const BURST: Duration = Duration::from_millis(20);
-/// A batch of synced rows holds the bytes-per-second rate divided by this, within the bounds in `PAGE`. Large batches block
-/// commands while they are merged; small ones waste time on messages.
+/// Anti-entropy batches are sized so that this many per second make up the allowed byte rate, within the size bounds in `PAGE`.
+/// Large batches block commands while they are merged; small ones waste time on messages.
 const PAGES_PER_S: u64 = 64;
 const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 
@@ -71,19 +72,20 @@ const MARGIN: f64 = 0.3;
 const CHANGE: (f64, f64) = (0.5, 1.25);
 /// The CPU share guaranteed to background work, unless client latency exceeds `SUFFERING`.
 const SHARE: f64 = 0.25;
-/// Background work loses its guaranteed CPU share when the p99 latency exceeds both this duration and this multiple of the
-/// baseline.
+/// (Latency, factor). Background work loses its guaranteed CPU share when the clients' p99 latency exceeds both this latency and
+/// the factor times their p99 latency without background work.
 const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
-/// Seconds of work over which a processor's throughput is estimated.
+/// The seconds of background work over which its throughput is averaged. Beyond this, the weight of earlier samples is halved.
 const PACED: f64 = 1.0;
 
-/// The largest factor by which one measurement raises the baseline latency: with background work absent, and merely paused.
+/// The largest factor by which one measurement may raise the baseline latency. The first applies when there is no background
+/// work, the second when the work is only paused for the measurement.
 const RISE: (f64, f64) = (1.05, 1.02);
 
 /// The number of intervals without background work before latencies count toward the baseline.
 const SETTLE: u32 = 1;
-/// How many intervals background work runs between pauses that measure the baseline latency: initially, and later. `LISTEN` is
-/// the number of intervals in a pause.
+/// Background work pauses regularly, so that client latency can be measured without it. `WORK` is the number of throttle
+/// intervals between pauses, as (at first, later). `LISTEN` is the number of intervals in a pause.
 const WORK: (u32, u32) = (5, 25);
 const LISTEN: u32 = SETTLE + 2;
 /// After this many pauses to measure the baseline latency, background work is paused less often.
@@ -118,7 +120,7 @@ pub struct Rules {
     pub limit: Option<Duration>,
     /// The minimum background rate, in bytes per second.
     pub floor: u64,
-    /// The maximum cost of the rows in one message, in bytes.
+    /// The byte budget for the rows in one message of background work.
     pub page: u64,
     pub processors: usize,
 }
@@ -144,7 +146,8 @@ pub(crate) enum ThrottleReason {
     Growing,
     /// Client latency is near or above its limit.
     Latency,
-    /// The rate is at its configured minimum, or at the guaranteed CPU share.
+    /// The background rate cannot be lowered further: it is at its configured minimum, or at the CPU share guaranteed to
+    /// background work.
     Floor,
     /// Background work is paused to measure the baseline latency.
     Listening,
@@ -243,8 +246,8 @@ struct Calm {
 }
 
 impl Calm {
-    /// Adds the latencies of an interval without background work. The baseline rises by the factor
-    /// `rise` at most.
+    /// Updates the baseline (the clients' latency without background work) with `seen`, the latencies from an interval without
+    /// such work. The new baseline is at most `rise` times the old one.
     fn learn(&mut self, seen: &BucketCounts, rise: f64) {
         self.times.add(seen);
         self.intervals += 1;
@@ -363,7 +366,8 @@ impl Controller {
         }
     }
 
-    /// Returns whether work is starting before any baseline was measured.
+    /// Returns whether background work is about to start although the baseline (client latency without background work) is
+    /// neither known nor being measured.
     fn is_new(&self) -> bool {
         self.calm.believed.is_none() && self.worked == 0 && self.reason != ThrottleReason::Listening
     }
@@ -402,8 +406,8 @@ impl Controller {
         }
     }
 
-    /// Returns the rate guaranteed to background work even near the latency limit, in bytes per second. An explicitly configured
-    /// limit disables this guarantee.
+    /// Returns the rate, in bytes per second, that corresponds to the CPU share guaranteed to background work. Returns 0 if a
+    /// latency limit is configured explicitly, or if client latency exceeds `SUFFERING`.
     fn free(&self) -> f64 {
         let most = SUFFERING
             .0
@@ -538,8 +542,9 @@ impl Throttle {
         }
     }
 
-    /// Returns the permit to hold while a batch of rows is read, compared or merged. Repairs take it one at a time, because a
-    /// byte rate cannot limit the CPU use of batches that have already started.
+    /// Returns the permit to hold while a batch of rows is read, compared or merged. Only one repair holds it at a time, because
+    /// the limit on bytes per second cannot restrain the CPU use of batches that have already started. Catch-up does not wait for
+    /// it.
     pub(crate) async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
             Work::Repair => Some(self.permit.lock().await),

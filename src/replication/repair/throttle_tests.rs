@@ -112,7 +112,7 @@ fn the_background_rate_drops_within_two_seconds_when_client_latency_rises() {
 }
 
 #[test]
-fn the_background_rate_never_drops_below_its_minimum_under_a_fixed_limit() {
+fn background_work_keeps_its_minimum_rate_even_above_the_configured_latency_limit() {
     let rules = Rules {
         limit: Some(Duration::from_millis(1)),
         ..Rules::default()
@@ -132,8 +132,8 @@ fn the_background_rate_never_drops_below_its_minimum_under_a_fixed_limit() {
     assert!(last.used > 0, "and work goes on");
 }
 
-/// Runs a controller on a machine whose commands take 0.3 ms, or `busy` during any background work. One processor handles 40
-/// MiB/s.
+/// Returns a throttle controller that has run against a simulated load. Client commands take `busy` while background work runs,
+/// and 0.3 ms otherwise. One processor does 40 MiB/s of background work.
 fn idling(busy: Duration, rules: Rules) -> Controller {
     let mut controller = Controller::new(rules);
     controller.pace.note(40 * MIB, Duration::from_secs(1));
@@ -180,7 +180,7 @@ fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
 }
 
 #[test]
-fn without_clients_the_background_rate_grows_only_while_it_is_used() {
+fn without_clients_the_throttle_raises_its_limit_only_while_background_work_reaches_it() {
     let mut machine = Machine::new(100 * MIB, 0, Rules::default());
     machine.run(100, true);
     assert_eq!(machine.controller.slice().reason, ThrottleReason::Growing);
@@ -344,7 +344,7 @@ async fn the_throttle_limits_throughput_to_its_current_rate() {
         ..Rules::default()
     };
     let throttle = std::sync::Arc::new(Throttle::new(rules));
-    // Constantly slow client commands keep the rate at its minimum.
+    // Simulate a steady load of slow client commands, so that the throttle keeps background work at its minimum rate.
     let load = throttle.clone();
     let slow = tokio::spawn(async move {
         loop {
@@ -364,7 +364,7 @@ async fn the_throttle_limits_throughput_to_its_current_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn catch_up_never_waits_for_repairs_and_delays_them_about_a_second_at_most() {
+async fn catch_up_traffic_overtakes_throttled_repairs_but_delays_them_only_about_a_second() {
     let rules = Rules {
         limit: Some(Duration::from_micros(1)),
         floor: MIB,

@@ -28,7 +28,8 @@ impl ReadKeys {
         }
     }
 
-    /// Returns the script's reply together with the keys.
+    /// Returns an array of the script's reply and the keys that it read, for client-side caching. The key list is nil if it is
+    /// too large.
     pub(crate) fn attach_to(self, reply: Reply) -> Reply {
         let keys = if self.bytes <= MOST_BYTES {
             Reply::array(self.keys.into_iter().map(Reply::Bulk))

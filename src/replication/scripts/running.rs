@@ -46,7 +46,8 @@ pub(crate) struct Running {
     wrote: AtomicBool,
     killed: AtomicBool,
     slow: AtomicBool,
-    /// When to next move other async tasks off the script's thread, in milliseconds since the script began.
+    /// The script's running time, in milliseconds, at which it next hands the other async tasks on its thread to another thread.
+    /// The time doubles after each handover.
     aside: AtomicU64,
     /// Reports progress, so that other nodes extend their timeouts for the script and the commands queued behind it.
     in_progress: Mutex<Option<ProgressGuard>>,
@@ -96,7 +97,8 @@ impl Running {
         self.wrote.store(true, Ordering::Relaxed);
     }
 
-    /// Records the regions that the script has locked. `all` must start with those recorded earlier.
+    /// Updates the list of regions that the script has locked, which tells whether a slow script blocks a request. `all` must be
+    /// the previous list followed by any newly locked regions.
     pub(crate) fn note_regions(&self, all: &[Region]) {
         let mut regions = self.regions.lock();
         let further = all.get(regions.len()..).unwrap_or_default();
@@ -107,8 +109,8 @@ impl Running {
         self.began.elapsed()
     }
 
-    /// Marks the script as slow, and moves this thread's other tasks to other threads. Repeated at growing intervals, since those
-    /// threads may miss the handoff.
+    /// Marks the script as slow, and asks other threads to take over the async tasks that it blocks. That request may be missed,
+    /// so it is repeated whenever the script's running time has doubled.
     fn go_slow(&self, ran_ms: u64) {
         if !self.slow.swap(true, Ordering::Relaxed) {
             self.all.slow.fetch_add(1, Ordering::Relaxed);
@@ -119,8 +121,8 @@ impl Running {
             if let Some(progress) = self.all.progress.get()
                 && progress.is_worth_reporting(self.duration())
             {
-                // Progress is reported per region, but a script that spans coordinators locks none here. Use an arbitrary region,
-                // since progress in any region extends the timeouts of waiting steps.
+                // Report the script as in progress, so that steps that wait for it extend their timeouts. A report must name a
+                // region, but any will do, so use an arbitrary one if the script has locked none on this node.
                 let any = Region {
                     db: Db(0),
                     partition: Partition(0),
@@ -179,7 +181,7 @@ impl Runnings {
         self.0.timeout_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Makes long scripts report to `progress`, which extends timeouts.
+    /// Makes long-running scripts report to `progress`, so that requests that wait for them get extended timeouts.
     pub(crate) fn report_to(&self, progress: Arc<Progress>) {
         self.0.progress.get_or_init(|| progress);
     }
@@ -194,7 +196,7 @@ impl Runnings {
         let running = Arc::new(Running {
             began: Instant::now(),
             name,
-            // Only `FUNCTION STATS` shows the arguments.
+            // Copy the arguments only for a function call, since only `FUNCTION STATS` needs them.
             given: if is_function {
                 given.to_vec()
             } else {
@@ -214,12 +216,13 @@ impl Runnings {
         RunGuard(running)
     }
 
-    /// Returns the slow script that holds a region.
+    /// Returns the long-running script that has locked `region`, if there is one.
     pub(crate) fn holding(&self, region: Region) -> Option<Arc<Running>> {
         self.holding_one_of(|held| held == region)
     }
 
-    /// Returns a slow script that holds a region matching `is_wanted`.
+    /// Returns a script that has exceeded `busy-reply-threshold` and has locked a region for which `is_wanted` is true, if there
+    /// is one.
     pub(crate) fn holding_one_of(
         &self,
         is_wanted: impl Fn(Region) -> bool,
@@ -237,8 +240,8 @@ impl Runnings {
             .cloned()
     }
 
-    /// Returns a callback that yields the `BUSY` error for commands that block on the region's lock. They arrived before the
-    /// script became slow, and so bypassed [`Runnings::wait_for`].
+    /// Returns a callback that yields the `BUSY` error if a script has held a region for too long. It is for commands already
+    /// blocked on the region's lock, which passed [`Runnings::wait_for`] before the script became slow.
     pub(crate) fn busy(&self) -> Busy {
         let all = Runnings(self.0.clone());
         Box::new(move |region| {

@@ -209,7 +209,8 @@ pub fn list_reads(task: &mut Task) {
 }
 
 /// Returns the offset of the script's code, and its [`caller`](crate::commands::core::session::Session::caller) if ACL rules
-/// restrict that user. They share one argument, so that a version without ACL support fails to parse it and runs nothing.
+/// restrict that user. Both share one argument, so that an older node without ACL support fails to parse it instead of running
+/// the script unchecked.
 pub(in crate::replication) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
@@ -534,7 +535,8 @@ fn is_idle(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
-/// Fails a task without effect, reporting that it needs keys of other regions: see [`wants_more`].
+/// Rejects a task without running it, with the error that means "needs keys in other regions". Callers detect that error with
+/// [`wants_more`].
 pub fn needs_more(_: Task) -> Started {
     Started::Done(CommandError::from(Obstacle::OtherRegion).into())
 }
@@ -549,7 +551,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_task_lists_its_keys_unless_the_key_count_is_invalid() {
+    fn keys_are_extracted_from_an_internal_script_call_unless_its_key_count_is_invalid() {
         let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let keys_of_it = ["a".into(), "b".into()];
         let args = ["c".into()];

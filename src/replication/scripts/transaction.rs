@@ -193,9 +193,9 @@ fn exec(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-/// Runs a transaction, calling `change` for each write command. `digest_offset` returns the correction for a watched key's
-/// digest. As in Redis, a failed command changes nothing and the others still run. A script that cannot finish on this draft
-/// aborts the whole transaction.
+/// Runs a transaction, calling `change` for each write command. As in Redis, a failed command changes nothing and the others
+/// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` adjusts a
+/// watched key's digest, so that writes without a visible effect do not fail `WATCH`.
 pub(in crate::replication) fn perform(
     call: &Call,
     draft: &mut Draft,
@@ -261,7 +261,8 @@ fn seen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Bulk(fingerprint(&cell, now, 0)))
 }
 
-/// Returns the fingerprint that `WATCH` compares; empty if the key is absent. `digest_offset` cancels out no-op writes.
+/// Returns the fingerprint that `WATCH` compares; empty if the key is absent. `digest_offset` corrects the collection's digest
+/// for writes that changed nothing visible, so that they do not abort `EXEC`.
 pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: u128) -> Bytes {
     if kind_of_head(cell, now).is_none() {
         return Bytes::new();
@@ -274,7 +275,7 @@ pub(in crate::replication) fn fingerprint(cell: &Cell, now: u64, digest_offset: 
     let dots: Vec<Dot> = shown.map(|version| version.dot).collect();
     let mut out = Vec::new();
     put_dots(&mut out, &dots);
-    // Include a collection's elements.
+    // Add the digest of the key's collections, so that `WATCH` also detects a change to any element.
     out.put_u128(cell.summary().map_or(0, KeySummary::digest) ^ digest_offset);
     Bytes::copy_from_slice(&xxh3_128(&out).to_be_bytes())
 }

@@ -18,14 +18,15 @@ use crate::model::{Became, Draft, RowKey, View};
 use crate::replica::Replica;
 use crate::resp::Reply;
 
-/// The maximum number of keys for which no-op writes are hidden from `WATCH`.
+/// The maximum number of watched keys whose no-op writes are remembered, so that `WATCH` does not count them as changes.
 const KEPT: usize = 10_000;
-/// How long after the last `WATCH` no-op writes to watched keys are kept from counting as changes.
+/// For this long after the most recent `WATCH`, a write that leaves a watched key unchanged does not count as modifying it.
 const LATELY_MS: u64 = 60_000;
 
 /// Corrections to the digests of watched keys, for writes that changed nothing.
 pub(in crate::replication) struct Watched {
-    /// Until when no-op writes are hidden from `WATCH`, in Unix milliseconds.
+    /// Until this Unix time in milliseconds, a write that leaves a watched key's value unchanged does not count as a change. Each
+    /// `WATCH` extends the time.
     until_ms: AtomicU64,
     /// For each watched key's head row, the value to XOR into its digest to cancel out no-op writes.
     digest_offset: Mutex<Cache<Bytes, u128>>,
@@ -41,7 +42,8 @@ impl Default for Watched {
 }
 
 impl Watched {
-    /// Returns the value to XOR into a key's digest so that `WATCH` ignores no-op writes.
+    /// Returns the correction to XOR into a key's digest before `WATCH` compares it. The correction cancels writes that changed
+    /// the digest but not the value, such as `SADD` of an existing member.
     pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
         self.digest_offset.lock().get(head).copied().unwrap_or(0)
     }
@@ -68,8 +70,8 @@ impl Watched {
         )))
     }
 
-    /// Returns whether a command may rewrite a watched key without a visible change, so that [`Watched::note_no_op`] must be
-    /// called.
+    /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
+    /// [`Watched::note_no_op`] afterwards, so that `WATCH` does not see the rewrite as a change.
     pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
         draft.now() < self.until_ms.load(Ordering::Relaxed)
             && may_change_nothing(call.spec)
@@ -81,8 +83,9 @@ impl Watched {
             })
     }
 
-    /// Corrects the digests of watched keys that were rewritten without a visible change since the draft's savepoint. Also
-    /// appends the corrections to `noted`, for rollback.
+    /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
+    /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `noted`,
+    /// for rollback.
     pub(crate) fn note_no_op(
         &self,
         replica: &Replica,
@@ -106,7 +109,8 @@ impl Watched {
         }
     }
 
-    /// XORs `by` into a watched key's digest correction. A second call undoes the first.
+    /// XORs `by` into the correction that hides a key's no-op writes from `WATCH`. Calling it again with the same value rolls the
+    /// change back.
     pub(crate) fn toggle_offset(&self, head: &Bytes, by: u128) {
         if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
             *digest_offset ^= by;

@@ -197,7 +197,8 @@ async fn relay(
     request: bytes::Bytes,
 ) -> Option<StepResponse> {
     let mut request = StepRequest::from_bytes(request).ok()?;
-    // `Gather` cannot be relayed: only this node, not the sender, could fetch the large intents in its response.
+    // Refuse to relay `Gather`. Large intents in its response must be fetched separately from the responder, which only this
+    // relaying node could do, not the original sender.
     let may_pass = !matches!(
         request,
         StepRequest::Relay { .. } | StepRequest::Gather { .. }
@@ -257,7 +258,8 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     let overtaken: BTreeSet<_> = overtaken.collect();
     if !overtaken.is_empty() {
         delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // Clear the delta's first dot, or a delta left without rows would still mark that dot as seen.
+        // A delta without rows still marks the dot in `first` as seen. Clear it, so that the dropped patch stays unseen and
+        // anti-entropy can fetch its result.
         delta.first = None;
     }
 }

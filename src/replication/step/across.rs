@@ -84,7 +84,7 @@ struct Plan {
     deadline: LockDeadline,
 }
 
-/// One try at a step.
+/// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `Run`.
 struct Run<'a> {
     coordinator: &'a Arc<Coordinator>,
     task: &'a Task,
@@ -207,7 +207,8 @@ impl Run<'_> {
             .map(|row| Query::Row { row: row.clone() })
             .collect();
         self.read(named, self.plan.waits).await?;
-        // Check the deadline after locking. A client that gets `UNKNOWN` later cannot read the keys until the step has ended.
+        // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
+        // read waits for the locks, so the write cannot take effect after that read.
         coordinator.evaluator.check_time(self.task)?;
         trace::note(Step::Locked);
         let term = self
@@ -241,8 +242,8 @@ impl Run<'_> {
                     self.plan.heads.len(),
                 );
                 self.read(missing, false).await?;
-                // Keep the reserved dots unless a new key was locked. Some row keys contain dots, so with other dots the next
-                // evaluation could again need rows that have not been fetched.
+                // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
+                // so new dots could make the step need yet more rows that have not been fetched.
                 if self.plan.heads.len() > keys {
                     coordinator.evaluator.check_time(self.task)?;
                     reserved.clear();
@@ -292,8 +293,8 @@ impl Run<'_> {
     async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), Ended> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
-            // A newly locked key may have been written since its region's dot counter was read. Read the counter again, so that
-            // the draft's dots come later.
+            // A newly locked key may have been written since its region's dot counter was fetched. Discard the counter so that it
+            // is fetched again, and the draft's dots are higher than those of that write.
             if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
                 && let Some(region) =
                     RowKey::region_of(query.row(), self.coordinator.replica.partitions())
@@ -399,7 +400,8 @@ impl Run<'_> {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
-        // After a lost reply, the forwarding node searches the first key's region for the step, so that region needs a part.
+        // A forwarded write needs a part in its first key's region (`home`), even if it changes nothing there. If the reply is
+        // lost, the forwarding node looks in that region to learn whether the step committed.
         let needs_home = task.step_options().attempt.is_some() && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {

@@ -1,7 +1,8 @@
 //! A coordinator's side of replicating a step: it proposes the intents, and applies them once the step has committed.
 //!
-//! A part is chosen when a majority of its owners has stored it. If that is not certain, the coordinator gives up its fence, and
-//! the next [takeover](super::takeover) decides. See rule 17 (intents).
+//! A part is *chosen*, in the consensus sense, once a majority of its region's owners has stored it. If the coordinator cannot
+//! tell whether that happened, it gives up its fence, which forces a new [takeover](super::takeover) to accept or reject the
+//! part. See rule 17 (intents).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +63,7 @@ impl Ballots {
     }
 }
 
-/// Why a step is not known to have committed.
+/// The result of a step that failed to commit, or whose outcome is unknown.
 pub(super) enum Failure {
     /// The step will never commit, and may be retried.
     Aborted,
@@ -72,7 +73,8 @@ pub(super) enum Failure {
     Unknown(WriteError),
 }
 
-/// Replicates this node's parts of a step. If it is dropped before the outcome is known, the next takeover decides them.
+/// The replication of the parts of a step that this node coordinates. If the ballot is dropped before the outcome is known, the
+/// next takeover decides whether those parts are accepted.
 pub(super) struct Ballot {
     coordinator: Arc<Coordinator>,
     first: Option<Part>,
@@ -92,7 +94,8 @@ struct Proposal {
     deltas: Vec<Delta>,
     /// The cluster view when replication began. Ownership changes wait until it is dropped.
     view: Arc<ClusterView>,
-    /// One representative region per owner set in the intent. There are several only if it was built under a different layout.
+    /// One of the intent's regions for each distinct set of owners. Its regions normally share their owners, but may not if the
+    /// layout has changed since the intent was built.
     regions: SmallVec<[Region; 1]>,
     answers: FuturesUnordered<BoxFuture<'static, (NodeId, StepResponse)>>,
     asked: Nodes,
@@ -295,7 +298,8 @@ impl Ballot {
 
 impl Drop for Ballot {
     fn drop(&mut self) {
-        // Give up the term before unregistering the step: while the term is held, an unregistered part is reported as rejected.
+        // If the step is undecided, give up the term before unregistering the step. While this node holds the term, it reports
+        // unregistered steps as rejected, although this one may still commit.
         if self.is_undecided {
             self.resign();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
@@ -367,7 +371,8 @@ impl Proposal {
         })
     }
 
-    /// Collects responses until `enough` holds. Returns false on timeout, on deposal, or if too few owners accept.
+    /// Collects the owners' responses until `enough` returns true. Returns false on timeout, if this coordinator is deposed, or
+    /// if too few owners accept.
     async fn collect(
         &mut self,
         coordinator: &Coordinator,
@@ -491,7 +496,8 @@ impl Proposal {
         if !needs_hints && !self.intent.is_large() {
             return;
         }
-        // Hints are skipped for large deltas and under overload; anti-entropy then repairs the owner.
+        // Keep the deltas as possible hints for owners that do not respond, unless they are large or too many writes are still
+        // replicating. Without a hint, anti-entropy repairs such an owner.
         let weight = self.deltas.iter().map(Delta::weight).sum();
         let entered = (needs_hints && weight <= COUNTED_FROM)
             .then(|| coordinator.behind.enter(weight))

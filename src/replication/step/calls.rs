@@ -79,7 +79,8 @@ pub async fn ask(
     }
 }
 
-/// Returns `Done` once the ticket's commit is stored, unless this node is excluded from quorums.
+/// Waits for the commit of `ticket`, and returns `Done`. Returns `Declined` if the commit fails, or if this node is amnesiac and
+/// so must not count towards a quorum.
 pub(crate) fn stored(
     coordinator: &Coordinator,
     ticket: Ticket,

@@ -149,7 +149,8 @@ pub fn start(
 ) -> Started {
     let options = task.step_options();
     let is_read = matches!(task.spec.in_step(), Handler::Read(_));
-    // A read that was redirected here because of damaged data must not depose the real coordinator.
+    // A read that another owner passed here because its own data is damaged runs unfenced, so that it does not depose the
+    // coordinator.
     let is_detour = is_read && task.hops > MAX_HOPS;
     if !view.has_steps()
         || !options.any_keys
@@ -157,7 +158,7 @@ pub fn start(
     {
         return start_unfenced(coordinator, view, region, task, None);
     }
-    // The current owners confirm a term, so a read does not need the pending owners.
+    // A read needs a majority of the current owners to confirm this coordinator's term. Pending owners are not needed for that.
     let can_confirm = || {
         let owners = view.ring.owners_of(region);
         owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
@@ -248,8 +249,8 @@ fn start_locked(
     }
 }
 
-/// Reads at a quorum. Peers' responses omit intents that are not applied yet, so without leases the owners must then confirm that
-/// this node's term is still the latest.
+/// Runs a quorum read without read leases, then asks the owners to confirm that this node's term is still the latest. Otherwise
+/// the read could miss a newer coordinator's write, because peers' responses omit intents that are not applied yet.
 fn read_confirmed(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
@@ -283,8 +284,8 @@ fn read_confirmed(
     }))
 }
 
-/// Starts a single-region task without an intent, once no step holds its keys. If `term` is given, the task is a read, and
-/// confirms that term afterwards.
+/// Starts a single-region task without an intent, once no step holds its keys. `term` is given only for a read, which afterwards
+/// checks that this node still coordinates under that term.
 fn start_unfenced(
     coordinator: &Arc<Coordinator>,
     view: &ClusterView,
@@ -416,8 +417,9 @@ fn after_takeover(
     }))
 }
 
-/// Returns whether this node may serve a read with R = 1 without a majority. It must be one of at most two owners, and so have
-/// every committed step, or the client must have requested R = 1. The region must have no pending intents.
+/// Returns whether this node may serve a read from its own rows, without reaching a majority. R must be 1, and the region must
+/// have no pending intents. With more than two owners this node may have missed a step, so the client must also have requested R
+/// = 1 explicitly.
 fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
     let owners = coordinator.view.load().ring.owner_count(region);
     coordinator.quorums.read(task, owners).replicas == 1
@@ -471,7 +473,8 @@ pub(crate) fn has_to_follow(
     let joins_queue = || {
         view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
     };
-    // Check the locks before the rerouted writes: a write joins those before it unlocks, so this order cannot miss it.
+    // Check the key locks first, then `rerouted`. A write that is forwarded to a new coordinator registers in `rerouted` before
+    // it releases its locks, so one of the two checks sees it.
     Rerouted::concerns(task)
         && (steps.rerouted.followed.load(Ordering::SeqCst) > 0
             && !joins_queue()
@@ -511,7 +514,8 @@ pub(super) struct Rerouted {
     last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
 }
 
-/// A position in the order of rerouted commands. Dropping it lets the next command proceed.
+/// A command's place in the queue that keeps pipelined commands in order while they move to a new coordinator. Dropping it lets
+/// the next command on its keys proceed.
 pub(super) struct Turn {
     after: Vec<TurnEnd>,
     _end: oneshot::Sender<()>,
@@ -519,7 +523,7 @@ pub(super) struct Turn {
 }
 
 impl Rerouted {
-    /// Counts a pipelined write until [`Rerouted::end_followed`].
+    /// Increments the number of pipelined writes in progress. Call [`Rerouted::end_followed`] when the write ends.
     pub(super) fn begin_followed(&self) {
         self.followed.fetch_add(1, Ordering::SeqCst);
     }
@@ -537,7 +541,8 @@ impl Rerouted {
         Arc::strong_count(&self.last) > 1
     }
 
-    /// Returns whether a task has to wait for a rerouted write.
+    /// Returns whether an earlier write to one of the task's keys was rerouted and has not finished. The task must then wait, to
+    /// preserve pipeline order.
     pub(crate) fn holds_up(&self, task: &Task) -> bool {
         self.is_in_use() && Rerouted::concerns(task) && {
             let last = self.last.lock();
@@ -548,7 +553,8 @@ impl Rerouted {
         }
     }
 
-    /// Returns a position among the rerouted commands, if the task's order must be preserved.
+    /// Queues a task behind earlier rerouted commands on the same keys, to preserve pipeline order. Returns `None` if there are
+    /// none and no pipelined command follows the task.
     pub(crate) fn turn_of(&self, task: &Task) -> Option<Turn> {
         (task.is_followed || self.holds_up(task)).then(|| {
             let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());

@@ -18,13 +18,15 @@ use crate::peer::Action;
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
-/// Clears those `regions` whose writes are steps, and removes them from the list. Returns the dots of the range tombstones.
+/// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
+/// the dots of the range tombstones.
 pub(crate) async fn clear(
     coordinator: &Arc<Coordinator>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
-    // Owners that stall under load may be marked as down. If that aborts the first try, give them time to return.
+    // An overloaded owner may briefly be marked as down. If that aborts the first attempt to flush, later attempts wait until
+    // this time for it to return.
     let mut patient_until = None;
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {

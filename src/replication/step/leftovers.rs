@@ -15,26 +15,28 @@ use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, Started, Task};
 
-/// Returns whether steps may still be open although the current view disables steps.
+/// Returns whether steps may still be unfinished after the cluster has stopped using them, which it does when it shrinks to one
+/// node or gains a 0.2.0 member.
 #[inline]
 pub(crate) fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
     !view.has_steps() && coordinator.steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
-/// Returns whether a task must wait for a step that began before steps were disabled.
+/// Returns whether a task must wait for an unfinished atomic step, left over from before the cluster switched to unfenced writes.
 #[inline]
 pub(crate) fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
     may_exist(coordinator, view) && task.db != Db::OWN && concern_task(coordinator, view, task)
 }
 
-/// Returns whether a step that began before steps were disabled may change the region.
+/// Returns whether `region` may still be changed by a step that was open when writes stopped using key locks, which happens when
+/// the cluster shrinks to one node or gains a 0.2.0 member.
 pub(crate) fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     may_exist(coordinator, view)
         && (concern(coordinator, view, |it| it == region)
             || coordinator.steps.locks.has_doubts_in(region))
 }
 
-/// Starts a task once the open steps that [block it](hold_up) have ended.
+/// Starts a task once it is no longer [blocked](hold_up) by steps that were still running when atomic steps were disabled.
 pub fn wait(
     coordinator: &Arc<Coordinator>,
     mut task: Task,
@@ -65,18 +67,21 @@ fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> b
     }) || locks.is_busy(|| keys)
 }
 
-/// Returns whether commands must wait for an unfinished step: one that holds locks, or one with an intent in a selected region
-/// whose keys are not yet locked. If no unfinished step remains, turns off further checks.
+/// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds
+/// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
+/// no unfinished step remains.
 fn concern(
     coordinator: &Coordinator,
     view: &ClusterView,
     is_meant: impl Fn(Region) -> bool,
 ) -> bool {
     let steps = &coordinator.steps;
-    // Check the locks first, since a step stores its intent or is rerouted before it releases them.
+    // Read the locks before the intents and rerouted commands. A step appears in those before it releases its locks, so the
+    // opposite order could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
     let mut intents = coordinator.replica.intents().all();
-    // Wait for intents only in a one-node cluster. In a larger one, writes merge with other coordinators' intents.
+    // Commands wait for leftover intents only in a one-node cluster. In a larger one, another coordinator's intent is merged with
+    // later writes like any concurrent change.
     intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
     if !has_locks && intents.is_empty() && !steps.rerouted.is_in_use() {
         steps.may_have_leftovers.store(false, Ordering::SeqCst);

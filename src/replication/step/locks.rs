@@ -1,8 +1,8 @@
 //! A coordinator's key locks, held from before a step reads until its deltas are applied.
 //!
-//! A waiter gets all its keys at once, in order of arrival for each key, and a further key only if that is free. So steps cannot
-//! deadlock on one node. Commands that wait together get their keys together, as a [round](super::round): a hot key costs one
-//! round trip for all of them.
+//! A step acquires all its locks at once, and each key is granted in order of arrival. A step that holds locks never waits for
+//! more: it gets an additional key only if that key is free. Steps therefore cannot deadlock on one node. Waiting commands are
+//! granted their keys together, as a [round](super::round), so that all those on a hot key share one replication round trip.
 
 use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -51,9 +51,9 @@ struct Table {
     /// The keys of intents whose outcome this node does not know, by region and intent.
     doubts: BTreeMap<Region, BTreeMap<Part, KeySet>>,
     guards: usize,
-    /// The number of holders and waiters for [`Mode::Everything`], and whether it is held.
+    /// How many requests hold or await the lock on all keys ([`Mode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
-    /// The last sequence number assigned to a guard or to a pass over the queue.
+    /// The last id issued. Lock guards and scans of the lock queue take their ids from this one sequence.
     last: u64,
     /// How many queued lock requests have been granted so far, excluding the commands of rounds.
     turns: u64,
@@ -66,7 +66,8 @@ struct Entry {
     owner: u64,
     readers: u32,
     waiters: u32,
-    /// The last scan of the lock queue that left a request for this key waiting. Later requests must not overtake it.
+    /// The number of the last pass over the lock queue in which a request for this key had to keep waiting. In that pass,
+    /// requests further back in the queue must not lock the key.
     blocked_in: u64,
 }
 
@@ -80,13 +81,14 @@ pub(super) enum Waiter {
     Turn(KeyIds, Mode, oneshot::Sender<Guard>),
 }
 
-/// The waiters that one pass has removed from the lock queue.
+/// The result of one scan of the lock queue: the waiters that were granted their locks or expelled.
 #[derive(Default)]
 pub(super) struct Pass {
     pub(crate) rounds: Vec<Round>,
     pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
     pub(crate) expelled: Vec<Job>,
-    /// Whether waiters remain. If not, the task that grants locks exits, and the next waiter starts a new one.
+    /// Whether any lock request is still waiting. If none is, the task that grants locks exits; it is started again when a
+    /// request next has to wait.
     pub(crate) goes_on: bool,
 }
 
@@ -169,8 +171,9 @@ impl Locks {
         !has_dispatcher
     }
 
-    /// Grants locks to all eligible waiters, and removes the jobs for which `gives_up` is true. Urgent jobs overtake steps across
-    /// coordinators, which hold locks longer and can wait longer.
+    /// Scans the lock queue once: grants every request that can be granted, and removes the commands for which `gives_up` is
+    /// true. Commands for which `is_urgent` is true move ahead of multi-coordinator steps, which hold locks longer and can wait
+    /// longer.
     pub(crate) fn pass(
         self: &Arc<Self>,
         is_urgent: impl Fn(&Job) -> bool,
@@ -228,7 +231,8 @@ impl Locks {
         self.table.lock().turns
     }
 
-    /// Locks the keys of an intent whose outcome is unknown, until [`Locks::end_doubt`].
+    /// Keeps `keys` locked while it is unknown whether the intent that writes them has committed. [`Locks::end_doubt`] releases
+    /// them.
     pub(crate) fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
         self.with(|table| table.doubts.entry(region).or_default().insert(id, keys));
     }
@@ -337,8 +341,8 @@ impl Table {
         pass: &mut Pass,
     ) -> Option<Waiter> {
         let (keys, mode) = waiter.wants();
-        // A command may join the round that holds some of its keys, if only one round does and it has not started. A round has
-        // not started if this scan of the queue created it, that is, if its id exceeds the scan's `number`.
+        // A command whose keys are locked may join the round that holds them, if there is only one such round and it has not
+        // started. Only rounds created in the current pass over the queue have not started; their ids are greater than `number`.
         let mut holder = None;
         let may_go = self.admits(keys, mode, |entry| {
             entry.blocked_in != number

@@ -107,7 +107,8 @@ impl StepTables {
         self.locks.has_doubt(&intent.id)
     }
 
-    /// Returns whether this node is still proposing an intent, and so will conclude it itself.
+    /// Returns whether this node is still replicating `intent` as its coordinator. If so, this node will apply or abort the
+    /// intent itself.
     pub(crate) fn is_proposing(&self, intent: &Intent) -> bool {
         self.ballots.is_chosen(&intent.id).is_some()
     }
@@ -117,7 +118,8 @@ impl StepTables {
         self.spanning_scripts.busiest()
     }
 
-    /// Waits until this node, as a new coordinator, has found intents from earlier terms.
+    /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
+    /// resolves them.
     pub(crate) async fn until_awaited(&self) {
         self.fences.until_intents_found().await;
     }
@@ -138,7 +140,7 @@ pub(crate) fn forget(
     Ok(())
 }
 
-/// The extra state of a [`Task`]. It is not allocated for a plain command's first try.
+/// The step options and retry state of a [`Task`]. It is not allocated for a plain command's first try.
 #[derive(Debug, Clone, Default)]
 pub struct StepState {
     /// The options that are forwarded with the task.
@@ -146,9 +148,11 @@ pub struct StepState {
     /// The deadline for all retries, set when the task is first rerouted.
     deadline: Option<Instant>,
     reroutes: u32,
-    /// Whether the task uses a key in a region that this node has not taken over as coordinator.
+    /// Whether the task needs a key in a region that this node has not taken over as coordinator, and so cannot run in a local
+    /// round.
     spans: bool,
-    /// Whether the task already has a position in the queue that keeps [rerouted](entry::Rerouted) commands in pipeline order.
+    /// Whether the task has already joined the queue of [rerouted](entry::Rerouted) commands. That queue keeps pipelined commands
+    /// on the same key in order.
     has_turn: bool,
 }
 

@@ -44,25 +44,28 @@ pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<Acti
 
 struct Participant {
     coordinator: Arc<Coordinator>,
-    /// Declared before `guard` for drop order: a step with an unknown outcome must give up its terms before its locks.
+    /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
+    /// node must give up its terms before other commands can lock the keys.
     ballot: Option<Ballot>,
     guard: Option<Guard>,
     /// The pending lock request. It is kept so that the step does not lose its queue position when it asks again.
     place: Option<oneshot::Receiver<Guard>>,
     mode: Mode,
     quorum: Quorum,
-    /// The term under which each region was first read; [`Term::NONE`] if it has no majority.
+    /// The term under which the step first read each region; [`Term::NONE`] if no majority of the region's owners was available.
     terms: BTreeMap<Region, Term>,
-    /// The digests of the collections that were read, by head row.
+    /// The digest of each collection when the step first read it, by head row. A later read is declined if the digest has
+    /// changed.
     digests: BTreeMap<Bytes, u128>,
-    /// The parts reserved in regions without a majority of owners.
+    /// The step's parts that use a sloppy quorum, because no majority of their region's owners is available.
     sloppy: Vec<Part>,
     /// Prevents handoff from dropping the regions that this node serves as a stand-in.
     pinned: Vec<Pinned>,
 }
 
 impl Participants {
-    /// Passes a two-phase commit request to its step's task. The sender awaits each response, which bounds the channel.
+    /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
+    /// because the runner awaits each response before it sends another request.
     pub(super) fn act(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -244,8 +247,9 @@ impl Participant {
             .any(|region| self.coordinator.steps.locks.has_doubts_in(*region))
     }
 
-    /// Releases the locks. A part stored on stand-ins but not yet applied here may still update this node's counter entries, so
-    /// later increments in its region must start new entries. See rule 3 (counters).
+    /// Releases the step's locks. A part that was written with a sloppy quorum, and is not applied here yet, may still arrive and
+    /// update this node's counter shares. Later increments in its region therefore start new shares, so that they cannot conflict
+    /// with it. See rule 3 (counters).
     fn unlock(&mut self) {
         let replica = &self.coordinator.replica;
         for part in self
@@ -266,7 +270,8 @@ impl Participant {
                 self.coordinator.call_deadline(),
             )
             .await?;
-        // Discard the recorded terms: a partition's databases share a term, so a later takeover may have replaced it.
+        // Forget the terms that `enter` recorded, or the step could fail on a term change of its own making: taking over one
+        // region may start a new term for all databases of its partition.
         self.terms.clear();
         Ok(done_if(has_all))
     }
@@ -335,7 +340,8 @@ impl Participant {
                 remote_rows::answer(rows, query, &mut found)?;
                 rows.head(&head)
             })?;
-            // Abort if the key has changed: hints and syncs bypass key locks. See also rule 12 (late versions).
+            // Abort the step if the key has changed since the step first read it. This can happen despite the key's lock, because
+            // hint delivery and anti-entropy do not take it. See also rule 12 (late versions).
             let digest = cell.summary().map_or(0, KeySummary::digest);
             let is_late = |it: &Vetted| {
                 it.unsure_of(&cell)
@@ -369,7 +375,8 @@ impl Participant {
         Ok(self.response(&regions, found)?)
     }
 
-    /// Merges other replicas' versions of the queried keys, in regions where no majority of owners is reachable.
+    /// Reads the queried keys from a sloppy quorum, and merges their versions into this replica. This applies only to regions in
+    /// which the step has no term, because no majority of owners is reachable.
     fn merge_sloppy(
         &self,
         queries: &[Query],
@@ -413,8 +420,8 @@ impl Participant {
         })
     }
 
-    /// Reserves dots in the regions that the step writes. For regions that it only read, confirming this node's term is enough,
-    /// because all locks are already held.
+    /// Reserves `counts` dots in the regions that the step writes. For regions that the step only read, confirms that this node
+    /// is still the coordinator; that is enough, because the step already holds all its locks.
     async fn reserve(
         &mut self,
         counts: BTreeMap<Region, u64>,
@@ -500,7 +507,8 @@ impl Participant {
     }
 }
 
-/// Waits for the next request from the node that drives the step. Returns `None` if that node stops confirming the step.
+/// Waits for the runner's next request, and periodically asks the runner whether the step is still running. Returns `None` if it
+/// is not, or if the runner does not respond.
 async fn next_request(
     coordinator: &Arc<Coordinator>,
     (runner, step): StepId,

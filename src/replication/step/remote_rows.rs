@@ -29,17 +29,19 @@ use crate::replica::Replica;
 /// A collection of up to this many rows is sent together with its head row.
 const SMALL: usize = 32;
 
-/// The lower bound on the size limit of a row fetch from another coordinator.
+/// A request for rows from another coordinator may always return this many bytes. The limit is higher if the step has already
+/// fetched more.
 const LEAST_BYTES: usize = 64 << 10;
 
 /// How many more reads a command may make after it hits an unfetched row, to discover other rows to fetch. Each argument and
 /// fetched row raises this limit.
 const GUESSES: usize = 256;
 
-/// The cost of a round trip, expressed in fetched rows.
+/// For estimating the cost of a step's fetches, one round trip counts as much as fetching this many rows.
 const ROUND_TRIP: usize = 32;
 
-/// After a step has been evaluated this often, an unfetched row of one collection also prefetches its other collections.
+/// A step is evaluated again whenever it needs rows that were not fetched yet. After this many evaluations, a miss in one
+/// collection also prefetches the step's other collections.
 const MANY_EVALUATIONS: usize = 6;
 
 /// The rows fetched so far for a step's keys, all of which are locked.
@@ -60,14 +62,15 @@ pub(super) struct RemoteRows {
     pub(crate) regions: BTreeMap<Region, (Term, DotSource)>,
     /// The regions in which the step deletes the expired keys that it encounters.
     pub(crate) reapable: BTreeSet<Region>,
-    /// The key lists of databases that are locked entirely.
+    /// The names of all keys in each database that the step has locked as a whole.
     pub(crate) listed: BTreeMap<Db, Vec<Bytes>>,
     pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
     guesses: usize,
     evaluations: usize,
-    /// The total cost of all evaluations, in rows.
+    /// The estimated cost of evaluating the step so far, as an equivalent number of fetched rows. Collections up to this size are
+    /// fetched whole.
     cost: usize,
     rng: Rng,
 }
@@ -172,7 +175,8 @@ impl RemoteRows {
         )
     }
 
-    /// Requests the whole collection of a missing row, and possibly others, if that costs no more than the evaluations so far.
+    /// Requests all rows of the collection that contains the missing `row`, to avoid evaluating the step again for each one.
+    /// After many evaluations, also requests the step's other collections. The total number of rows is limited to `self.cost`.
     fn ask_for_whole(&mut self, row: &Bytes) -> Option<()> {
         let (tag, mut budget) = (
             RowKey::split(row).filter(|_| !RowKey::is_head(row))?.0,
@@ -208,7 +212,8 @@ impl RemoteRows {
         Some(())
     }
 
-    /// Counts a read. Stops the evaluation after too many speculative reads past a missing row.
+    /// Counts one row read. After a command hits an unfetched row, it may read on to discover more rows to fetch; this fails with
+    /// [`Fault::Stopped`] once that allowance is used up.
     fn spend(&mut self) -> Result<(), Fault> {
         self.cost += 1;
         self.guesses = self
@@ -417,7 +422,8 @@ impl RowSource for RemoteRows {
     }
 }
 
-/// Answers a query from a coordinator's own rows. The values of elements are sent whole.
+/// Answers a step runner's query from this coordinator's rows, and appends the result to `found`. Collection elements are
+/// returned with their complete values.
 pub(super) fn answer(
     source: &mut (impl RowSource + ReadText),
     query: &Query,

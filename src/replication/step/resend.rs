@@ -32,7 +32,8 @@ use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
-/// The largest command that can be resent safely. Limited because it is sent twice if the sender's term is outdated.
+/// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
+/// excluded because the protocol transfers a command a second time whenever the sender's term is outdated.
 const COMMAND_BYTES: usize = 8 << 20;
 
 /// The largest reply that is stored for recovery after a failover.
@@ -53,7 +54,7 @@ pub(super) struct RecentReplies {
 struct Kept {
     steps: VecDeque<(Instant, Part, Bytes)>,
     bytes: usize,
-    /// No reply of a step that committed after this time has been evicted.
+    /// `steps` still holds the replies of all steps that committed after this time. Older replies may have been evicted.
     complete_since: Instant,
 }
 
@@ -70,7 +71,8 @@ impl RecentReplies {
         }
     }
 
-    /// Returns the step and reply of a committed attempt, and for how many milliseconds back no reply has been evicted.
+    /// Looks up the step id and saved reply of a committed attempt. Also returns the length, in milliseconds, of the most recent
+    /// period for which all replies are still saved.
     fn find(&self, attempt: u64) -> (Option<(Part, Bytes)>, u64) {
         let kept = self.state.lock();
         let mut steps = kept.steps.iter().rev();
@@ -100,7 +102,8 @@ impl RecentReplies {
     }
 }
 
-/// Appends a forwarded write's reply to [`Intent::replies`]. An oversized reply is stored as empty.
+/// Appends a forwarded write's reply to [`Intent::replies`], from which the forwarding node can recover it if the response is
+/// lost. For an oversized reply, only the attempt's number is stored.
 pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
         let fits =
@@ -210,8 +213,9 @@ pub(crate) async fn forward(
     Finished::not_done("the coordinator of these keys could not run the command in time")
 }
 
-/// Returns whether this node should run a step although another node coordinates its first key. That saves a hop if this node is
-/// a participant anyway. A step that timed out remotely (`was_late`) can also wait here for as long as its lock queue advances.
+/// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
+/// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
+/// wait for as long as its lock queue advances.
 fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: bool) -> bool {
     let view = coordinator.view.load();
     let is_own = |(db, key): &(_, &Bytes)| {
@@ -238,7 +242,8 @@ fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
     view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
 }
 
-/// Returns whether a commit alone is enough to acknowledge a write: W is at most a majority, and `REPORT` is not set.
+/// Returns whether knowing that a write has committed is enough to acknowledge it. It is not if W exceeds a majority of the
+/// owners, or if the client asked for a quorum report (`REPORT`).
 fn promises_only_its_commit(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -289,8 +294,8 @@ async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -
     )
 }
 
-/// The outcome of a forwarded write: `None` if unknown, `Some(None)` if it did not commit, or else a part of its step and its
-/// reply.
+/// The outcome of a forwarded write whose reply was lost: `None` if unknown, `Some(None)` if it did not commit, and
+/// `Some(Some((part, reply)))` if it committed in the step to which `part` belongs.
 type Recalled = Option<Option<(Part, Reply)>>;
 
 async fn recall(
@@ -308,7 +313,8 @@ async fn recall(
         {
             return recalled;
         }
-        // Even without a majority, keep trying until the write's start deadline: `UNKNOWN` cannot be returned earlier.
+        // Give up if no majority is reachable, but only once the forwarded write is too old to start. Otherwise it could start
+        // after its client has received `UNKNOWN`.
         let is_cut_off = !coordinator.view.load().reaches_majority(region)
             && sent.elapsed() > NESTED_CALL.of(coordinator.timeout) + STEP_POLL;
         if is_cut_off || is_overdue(coordinator, deadline) {
@@ -361,7 +367,8 @@ async fn ask_owners(
         else {
             continue;
         };
-        // Subtract 1/16 to allow for 5 % of clock drift.
+        // The response is conclusive only if the node's records reach back to when the write was sent. Shorten their span by 1/16
+        // to allow for 5 % of clock drift.
         if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
             certain.push(node);
         }

@@ -38,7 +38,7 @@ use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
 const MOST: (usize, usize) = (128, 256 << 10);
 
-/// The overhead charged per argument, since each may become a collection element.
+/// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
 const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
@@ -233,7 +233,8 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
     }
 }
 
-/// Reads several keys atomically without a round, if they are unlocked and this node holds leases on them.
+/// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
+/// unlocked, and this node is the sole owner of their regions or holds read leases on them.
 pub(super) fn read_at_once(
     coordinator: &Coordinator,
     view: &ClusterView,
@@ -264,7 +265,8 @@ pub(super) fn read_at_once(
         },
         now: &|| coordinator.env.now_ms(),
     };
-    // Check the key locks with the regions locked. A step unlocks only after applying all deltas, so none is seen half-applied.
+    // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
+    // applied, so this read cannot see half of a step.
     let answer = coordinator.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| read(&task.call(), rows))
@@ -277,7 +279,8 @@ pub(super) fn read_at_once(
     Some(finished_with(task, answer))
 }
 
-/// Runs a task over a draft, whether it reads or writes. The inner error is its reply, and the outer one drops the draft.
+/// Runs a read or write command on a draft. `Ok(Err(_))` is an ordinary error reply: the command's changes are rolled back, and
+/// the draft remains usable. After `Err(_)`, the whole draft must be discarded.
 pub(super) fn perform(
     coordinator: &Coordinator,
     task: &Task,
@@ -316,7 +319,8 @@ pub(super) fn perform(
 /// Converts a command's answer to its final result.
 pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
     match (answer, task.spec.in_step()) {
-        // Check the memory here: the reply shares its values with the cache, but encoding will copy them.
+        // Refuse the read if its reply does not fit in free memory. So far the reply shares its values with the cache, but
+        // encoding will copy them.
         (Ok(reply), Handler::Read(_)) if HEADROOM.is_limited() => HEADROOM
             .check(reply.memory())
             .map_or_else(Finished::from, |()| reply.into()),
@@ -333,7 +337,8 @@ impl Job {
         drop(self.done.send(started));
     }
 
-    /// Sends the job back through routing. Call this while its keys are locked.
+    /// Routes the job's command again, to its current coordinator. Call this while its keys are still locked, so that later
+    /// pipelined commands cannot overtake it.
     fn reroute(self, coordinator: &Arc<Coordinator>) {
         let turn = coordinator.steps.rerouted.turn_of(&self.task);
         let started = entry::reroute(coordinator, self.task.clone(), self.began, turn);
@@ -423,7 +428,8 @@ impl Round {
         }
     }
 
-    /// Puts the jobs that can still run here at the head of the queue, and reroutes the others.
+    /// Retries this round's commands. Those whose regions this node still coordinates return to the front of the lock queue; the
+    /// others are routed again.
     fn start_over(self, coordinator: &Arc<Coordinator>) {
         let (steps, mut staying) = (&coordinator.steps, Vec::new());
         let partitions = coordinator.replica.partitions();
@@ -494,7 +500,8 @@ impl Round {
                 answers.push(performed.map_err(|error| Dropped::Job(at, error))?);
             }
             *in_progress = note_if_large(coordinator, jobs);
-            // Read the terms before checking the locks, because a takeover locks undecided keys before it publishes its term.
+            // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
+            // term, so in the other order this round could see the new term but miss those locks.
             let terms = draft
                 .regions()
                 .iter()
@@ -587,7 +594,7 @@ impl Round {
         }
     }
 
-    /// Releases the locks of a round that has committed, and ends its jobs.
+    /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
     async fn reply(
         self,
         coordinator: &Arc<Coordinator>,

@@ -66,7 +66,8 @@ pub(super) struct Runner<'a> {
 /// When a step stops waiting for its locks.
 pub(super) struct LockDeadline {
     pub(crate) at: Instant,
-    /// Whether a forwarding node imposes the deadline. Otherwise it is extended while the lock queue advances.
+    /// Whether the deadline was set by the node that forwarded the command, and so cannot be extended. Other deadlines are
+    /// extended as long as the lock queue advances.
     pub(crate) is_fixed: bool,
     /// The original deadline, before any extension.
     first: Instant,
@@ -116,7 +117,7 @@ impl Ended {
     }
 }
 
-/// The deltas of a step as intents.
+/// A step's deltas, grouped into the intents that its owners must store.
 pub(super) struct Packed {
     /// The last dot in each region.
     pub(crate) dots: Vec<(Region, Dot)>,
@@ -162,7 +163,7 @@ impl<'a> Runner<'a> {
             .try_for_each(|response| self.take_in(response, reserves))
     }
 
-    /// Sends actions that wait for locks, one after the other.
+    /// Sends each participant its lock request, and waits for the response before asking the next participant.
     pub(crate) async fn await_locks(
         &mut self,
         actions: Actions,
@@ -198,7 +199,8 @@ impl<'a> Runner<'a> {
             .await
     }
 
-    /// Reserves `counts` dots per region. Returns whether they are the dots that the draft assumed.
+    /// Asks each region's coordinator to reserve `counts` dots. Returns false if the reserved dots differ from those with which
+    /// the draft numbered its writes.
     pub(crate) async fn reserve(
         &mut self,
         counts: &BTreeMap<Region, u64>,
@@ -222,8 +224,8 @@ impl<'a> Runner<'a> {
         Ok(before == starts(&self.rows))
     }
 
-    /// Packs deltas, sorted by region, into intents. `replies` holds the encoded client replies, kept for recovery after a
-    /// failover, and the region whose coordinator must store them.
+    /// Packs deltas, which must be sorted by region, into intents for each coordinator. `replies` pairs a region with the encoded
+    /// client replies. They are stored in the intents of that region's coordinator, so that they survive a failover.
     pub(crate) fn pack(
         &self,
         deltas: Vec<(Part, Delta)>,
@@ -266,7 +268,8 @@ impl<'a> Runner<'a> {
         if let Some(sloppy) = &packed.sloppy
             && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
         {
-            // If no part needs a majority, the step cannot be aborted: any node that stored the intent may still deliver it.
+            // Storing the intent failed. If all regions of the step use sloppy quorums, the outcome is unknown: a node that did
+            // store the intent may still apply it. Otherwise the step is aborted, because its other parts were never sent.
             return Err(if packed.fenced.is_empty() {
                 Ended::with(ballot::unknown(&why))
             } else {
@@ -358,7 +361,8 @@ impl<'a> Runner<'a> {
         )
     }
 
-    /// Records a participant's response. A region's last dot is overwritten only by the response to a dot reservation.
+    /// Stores the rows and region states from a participant's response. A region's last issued dot, from which the draft numbers
+    /// its writes, keeps its known value unless the request reserved dots (`reserves`).
     fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
         match response {
             StepResponse::Done => Ok(()),

@@ -1,8 +1,9 @@
 //! The parts of a step in regions where no majority of the owners is reachable. See rule 20 (sloppy parts).
 //!
 //! A part stored on a sloppy quorum cannot be rejected, so only the parts that need a majority decide whether the step commits.
-//! First, W nodes store one intent with all sloppy parts. After a commit, each of these nodes delivers the intent unless the node
-//! that ran the step reports having done so. Delivery is idempotent.
+//! First, W nodes store one intent with all sloppy parts. After a commit, the runner delivers the intent's deltas to their
+//! replicas. Unless it reports having done so, each of the W nodes delivers them too, which is safe because delivery is
+//! idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::replication::vetted::Vetted;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::write::{WriteError, check_quorum};
 
-/// One intent with all parts of a step whose regions lack a reachable majority of owners.
+/// The parts of a step that must use a sloppy quorum, because a majority of their regions' owners is unreachable. They are stored
+/// together as one intent.
 pub(super) struct SloppyParts {
     intent: Intent,
     /// The nodes that store the intent.
@@ -168,7 +170,7 @@ pub(super) async fn receive(
         let need = coordinator
             .quorums
             .write_with(region.db, quorum, view.ring.owner_count(region));
-        // Fail early without a quorum, or each retry would store more hints.
+        // Check that a quorum is reachable before sending the delta. Otherwise each failed retry would store more hints.
         check_quorum(&view, region, need)?;
         copies.push(coordinator.replicator.copy_to_quorum(delta, need));
     }

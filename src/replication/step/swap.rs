@@ -22,7 +22,8 @@ use crate::replication::{Coordinator, Finished, Task};
 const LISTED_AT_ONCE: (usize, u32) = (32, 1_000);
 
 pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> Finished {
-    // A single node gets here only after its local step ran out of memory.
+    // A node without peers first tries `SWAPDB` as a local step, and calls this function only if that ran out of memory. Report
+    // that error.
     if coordinator.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }

@@ -41,7 +41,7 @@ const SIDE_BY_SIDE: usize = 16;
 pub(super) struct Fences {
     core: Arc<CoordinatorCore>,
     me: NodeId,
-    /// The fence's term number, or 0, indexed by database and partition.
+    /// The term number of each region's fence, or 0 if it has none. Indexed by database and partition.
     terms: Vec<AtomicU64>,
     /// The takeovers in progress, each identified by a database and a partition that represents all those with the same owners.
     in_progress: Mutex<BTreeSet<(Db, Partition)>>,
@@ -139,8 +139,8 @@ fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) ->
         && coordinator.replica.intake().takes(Intake::Removals)
 }
 
-/// Waits until this node has taken over a region as coordinator, retrying while `is_wanted` is true. If `insists` is set, also
-/// keeps waiting without a majority for a short time after a view change.
+/// Waits until this node has taken over a region as coordinator, retrying while `is_wanted` is true. Fails if no majority of
+/// owners is available, unless `insists` is set and the cluster view has only just changed.
 pub(super) async fn await_fence(
     coordinator: &Arc<Coordinator>,
     region: Region,
@@ -159,7 +159,8 @@ pub(super) async fn await_fence(
                 _ if is_overdue(coordinator, deadline) => return Err(Unfenced::Late),
                 _ if is_possible(coordinator, &view, region) => begin(coordinator, &view, region),
                 _ if insists && coordinator.is_view_fresh() => {}
-                // This node only substitutes for a live owner that will soon be ready, so keep waiting.
+                // This node coordinates only until a live owner becomes ready. A majority is reachable, so keep waiting instead
+                // of failing.
                 _ if view.is_proxy(region) && view.has_majority(region) => {}
                 _ => return Err(Unfenced::NoMajority),
             }
@@ -213,7 +214,8 @@ pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Reg
     true
 }
 
-/// Returns the term of this node's fence. Without one it begins a takeover, if it coordinates the region.
+/// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this
+/// node is the region's coordinator.
 pub(crate) fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
     let (term, view) = (
         coordinator.steps.fences.term(region),
@@ -233,7 +235,8 @@ pub(crate) async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)])
     let view = coordinator.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
-        // This many peers, plus this node, intersect every majority.
+        // Ask enough peers that, together with this node, they include a member of every majority that could have granted a later
+        // term.
         let others = view.ring.owner_count(region).saturating_sub(1) / 2;
         if others > 0 && !coordinator.leases.hold_and_renew(&view, region) {
             unleased.insert((region.partition, others), (region, term, others));
@@ -251,7 +254,8 @@ pub(crate) async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)])
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
 pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
-    // A new term would abort the running script, which may be the very command that the peer is waiting for.
+    // Refuse while a script runs in the region. A new term would abort the script, and it may be the forwarded command whose
+    // outcome the requesting peer awaits.
     if coordinator.scripts.running().holding(region).is_some() {
         return false;
     }
@@ -310,7 +314,8 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
     }));
 }
 
-/// Takes over `wanted` and the other regions of its database that have the same owners.
+/// Claims a term for the region `wanted` and fences it. Also does so for the other regions of that database that this node
+/// coordinates, that have the same owners, and that still need a fence.
 async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()> {
     let (view, actor) = (coordinator.view.load_full(), coordinator.replica.actor());
     let (fences, log) = (&coordinator.steps.fences, coordinator.replica.intents());
@@ -325,7 +330,8 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
             && fences.term(region(*at)).is_none()
             && coordinator.scripts.running().holding(region(*at)).is_none()
     };
-    // Each term is used for one fence only, since a second fence could decide the same parts differently.
+    // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
+    // which parts are accepted.
     let spent = |at| {
         (
             at,
@@ -342,7 +348,8 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
     let claims = coordinator.terms.claim_after(&spent).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
-    // Stand-ins may hold writes from a network partition that this node did not notice.
+    // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
+    // owners lack.
     coordinator.lost_copies.doubt();
     let terms = gather_from_majority(coordinator, &view, wanted, claims).await;
     let (decided, intents) = decide(coordinator, terms).await;
@@ -452,7 +459,8 @@ async fn gather(
         std::mem::take(&mut gathered.fences),
         std::mem::take(&mut gathered.intents),
     );
-    // Look up each dot only for the side effect: the replica detects own writes that its disk has lost. See rule 6 (amnesia).
+    // Call `has` only for its side effect: if a dot belongs to this node but it has no record of issuing it, the replica learns
+    // that its disk has lost writes. See rule 6 (amnesia).
     intents
         .iter()
         .flat_map(Intent::parts)

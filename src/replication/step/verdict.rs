@@ -56,7 +56,8 @@ pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<b
     all_chosen.then_some(true)
 }
 
-/// Asks for the [`outcome`] until `deadline`, or until a region has no majority.
+/// Polls [`outcome`] until it is known whether the step has committed. Returns `None` if `deadline` passes, or if one of the
+/// step's regions has no reachable majority of owners.
 pub(super) async fn await_outcome(
     coordinator: &Arc<Coordinator>,
     parts: &[Part],
@@ -98,15 +99,16 @@ impl OutOfReach<'_> {
         OutOfReach { core, regions }
     }
 
-    /// Returns whether a lock wait may exceed its deadline because a large operation is in progress. It may not if a step without
-    /// a majority holds keys in these regions: the layout change that would restore the majority waits for all commands.
+    /// Returns whether a command may keep waiting for locks past its deadline. This requires that a large operation is in
+    /// progress, and that no step that lacks a majority of owners holds keys in `regions`. Waiting for such a step would block
+    /// the layout change that restores its majority, since layout changes wait for running commands.
     pub(crate) fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
         self.core.progress.later(None).is_some()
             && !regions.into_iter().any(|it| self.regions.contains(&it))
     }
 }
 
-/// Returns whether one of a step's parts has no majority.
+/// Returns whether a step includes a region in which this node cannot reach a majority of the owners.
 fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
     let view = core.view.load();
     parts.iter().any(|part| !view.reaches_majority(part.region))
@@ -132,8 +134,8 @@ pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Par
 }
 
 fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
-    // Check the parts being replicated before the clock and the fence: a part leaves that list only after its deltas are applied
-    // or its fence is given up.
+    // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
+    // given up, so the opposite order could miss a part that commits meanwhile.
     let is_chosen = coordinator.steps.ballots.is_chosen(part);
     if coordinator.scripts.running().holding(part.region).is_some() {
         return None;

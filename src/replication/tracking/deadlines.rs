@@ -17,7 +17,8 @@ use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::ChangedKeys;
 
-/// How long a single node waits for an expired key's deletion to trigger the invalidation.
+/// In a one-node cluster, deleting an expired key normally sends its invalidation. If the key is still not deleted this long
+/// after it expired, the invalidation is sent anyway.
 const REAPER_MS: u64 = 500;
 /// The wall clock counts as set back if it falls this far behind the monotonic clock between two checks.
 const JUMP_MS: u64 = 100;
@@ -29,13 +30,13 @@ pub(super) struct Clocks {
     uptime_ms: u64,
 }
 
-/// The expiry times of individual siblings, each of which may change the visible value. The expiry index has only a key's last
-/// one.
+/// The times at which individual siblings expire. Each may change a key's visible value, and so must invalidate client caches.
+/// The expiry index does not suffice, since it holds only the time at which the whole key expires.
 #[derive(Default)]
 pub(super) struct SiblingDeadlines {
     keys: BTreeSet<(u64, Bytes)>,
     bytes: usize,
-    /// The earliest and latest of the expiry times that could not be recorded because the set was full.
+    /// The earliest and latest expiry time of the siblings that were left out of `keys` because it had reached its memory limit.
     dropped: Option<(u64, u64)>,
 }
 
@@ -49,7 +50,8 @@ impl SiblingDeadlines {
         }
     }
 
-    /// Removes and returns the keys with an expired sibling. Returns `None` if an overflow may have left the list incomplete.
+    /// Removes and returns the keys with an expired sibling. Returns `None` if some such keys may be missing, because entries
+    /// were dropped when the list reached its size limit.
     fn take_due(&mut self, now: u64) -> Option<Vec<Bytes>> {
         let later = self.keys.split_off(&(now, Bytes::new()));
         let due = std::mem::replace(&mut self.keys, later);
@@ -86,7 +88,8 @@ impl Tracking {
         }
     }
 
-    /// Records the expiry times of siblings that existed before client tracking started. Few regions have any.
+    /// When client tracking starts, records the expiry times of existing siblings, so that clients' cached copies of a key are
+    /// invalidated when one of its siblings expires. Only the few regions that have siblings are scanned.
     pub(super) async fn find_siblings(self: &Arc<Self>, since: Clocks) {
         for region in self.replica.regions().collect::<Vec<_>>() {
             let this = self.clone();
@@ -116,7 +119,8 @@ impl Tracking {
             let until = clocks
                 .now_ms
                 .saturating_sub(if is_alone { REAPER_MS } else { 0 });
-            // Overlap the previous period if the clock went back slightly, since some keys then expire again.
+            // If the wall clock went back slightly, some keys expire a second time, so report that part of the previous period
+            // again.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
             (last, reported_until) = (clocks, until);
             match blocking(&*self.env, move || this.report_expired(period)).await {
@@ -148,8 +152,9 @@ impl Tracking {
             .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
             let first = self.replica.tally(region).next_deadline;
-            // If deletion of expired keys is overdue, invalidate all keys. Some expiry times are found only by that deletion:
-            // those spilled to disk, and all but the first of a hash's fields.
+            // Some expiries are noticed only when the expired data is deleted: those dropped from the in-memory expiry index, and
+            // those of all but a hash's earliest field. If that deletion is overdue, clients may be caching expired data, so
+            // invalidate all keys.
             if !is_healthy && (1..overdue).contains(&first) {
                 self.invalidate_all();
                 break;

@@ -41,13 +41,15 @@ impl KeyLog {
         }
     }
 
-    /// Creates a gap in the log, which makes every reader invalidate all keys.
+    /// Discards the log and skips a position. Every polling peer then finds that it has missed changes, and invalidates all keys
+    /// that its clients cache.
     pub(crate) fn leave_gap(&mut self) {
         (self.first, self.bytes) = (self.end() + 1, 0);
         self.changes.clear();
     }
 
-    /// Returns the changes from a position on.
+    /// Returns a page of changed keys, starting at log position `from`. Its `changes` is `None` if the log does not contain that
+    /// position.
     pub(crate) fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
         self.last_read = Instant::now();
         let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {

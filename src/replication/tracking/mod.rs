@@ -65,7 +65,8 @@ impl Drop for Attribution {
     }
 }
 
-/// Reports the changes that this node coordinates, and collects those of all nodes for its own clients.
+/// Invalidation for client-side caching (`CLIENT TRACKING`). Tells peers which keys this node has changed as coordinator, and
+/// collects the changed keys of all nodes to notify its own clients.
 pub struct Tracking {
     env: Arc<dyn Env>,
     replica: Arc<Replica>,
@@ -79,7 +80,7 @@ pub struct Tracking {
 
 struct State {
     routing: Routing,
-    /// This node's clients.
+    /// This node's clients that have tracking enabled, and the keys that they have read.
     table: Arc<TrackingTable>,
     /// The log of changed keys. Present only while peers are polling this node.
     log: Option<KeyLog>,
@@ -153,8 +154,8 @@ impl Tracking {
         }
     }
 
-    /// Returns a guard to hold while `node` runs a command. Only coordinators report changes, so for any other node the guard
-    /// invalidates all keys when dropped.
+    /// Returns a guard to hold while `node` runs a command; `None` if `node` is the partition's coordinator. Other nodes do not
+    /// report which keys they change, so dropping the guard invalidates all client-side cached keys.
     pub(super) fn running_at(
         &self,
         view: &ClusterView,

@@ -1,5 +1,5 @@
-//! Long polling of peers for changed keys: both sides. With polling, the receiver itself detects that it may have missed a
-//! change.
+//! Long polling between nodes for changed keys, for client-side caching: sends polls and answers them. Changes are polled rather
+//! than pushed, so that the polling node can tell by itself when it may have missed one.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE}
 use crate::peer::{ClientRequest, KeyLogPage, Request, Response};
 
 impl Tracking {
-    /// Waits until each live peer has been polled once, since a first poll invalidates all keys. Call after adding a client to
-    /// the table.
+    /// Waits until each live peer has been polled once for changed keys, since a peer's first poll invalidates all cached keys.
+    /// Call it after registering a tracking client.
     pub async fn connect(self: &Arc<Self>) {
         self.start_what_is_needed(&mut self.state.lock());
         let is_connected = || {
@@ -26,7 +26,8 @@ impl Tracking {
         };
         loop {
             let connected = self.connected.notified();
-            // Use a timeout, because the polls never finish if this node instance has been replaced.
+            // Limit the wait for the first poll of each peer: those polls never finish if store recovery has replaced this
+            // `Node`.
             if is_connected()
                 || timeout(FIRST_POLLS.of(self.timeout), connected)
                     .await
@@ -37,7 +38,8 @@ impl Tracking {
         }
     }
 
-    /// Answers a poll as soon as there is a change, or after a quarter of the timeout.
+    /// Answers a peer's long poll for changed keys, starting at log position `from`. If there are none, waits for one for up to a
+    /// quarter of the peer timeout.
     pub(crate) async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
         let logged = self.logged.notified();
         let mut page = self.page(from);

@@ -28,7 +28,8 @@ pub enum HoldBack {
     Nothing,
     /// Delay only the invalidations caused by the client's own writes, because the client may stay blocked for long.
     OwnChanges,
-    /// Delay all invalidations, because a pending reply may contain an older value.
+    /// Delay all invalidations. Otherwise one could overtake an unsent reply that contains the old value, which the client would
+    /// then cache.
     Everything,
 }
 
@@ -50,7 +51,8 @@ struct Table {
     last_evicted: u64,
     /// A logical clock that advances with each change.
     time: u64,
-    /// When a key of each bucket last changed. Empty while there is no client.
+    /// For each hash bucket of keys, the value of `time` at its last change. This detects a key that changed while a client's
+    /// command was reading it. Empty while no client uses tracking.
     changed_at: Vec<u64>,
     all_changed_at: u64,
 }
@@ -66,7 +68,8 @@ struct Reader {
     deliver: Box<dyn Fn(Invalidation) + Send>,
     hold_back: HoldBack,
     held: InvalidationQueue,
-    /// The table's logical time when the client's last command began.
+    /// The table's change counter (`time`) when the client's last command began. If the command reads a key that has changed
+    /// since, the key is invalidated at once.
     began_at: u64,
 }
 
@@ -85,8 +88,8 @@ impl Reader {
 }
 
 impl TrackingTable {
-    /// Enables tracking for a client, or changes its options. Its invalidations are initially delayed. `deliver` is called with
-    /// locks held, so it must only queue the invalidation.
+    /// Enables `CLIENT TRACKING` for a client, or changes its options. Its invalidations are delayed until [`Self::hold_back`]
+    /// releases them. `deliver` is called with locks held, so it must only queue the invalidation.
     pub fn enable(
         &self,
         client: u64,
@@ -130,15 +133,16 @@ impl TrackingTable {
         }
     }
 
-    /// Drops the invalidations that are held back for a client that has read nothing yet.
+    /// Discards a client's queued invalidations. Call it only when the client has just enabled tracking, and so has cached
+    /// nothing that they could invalidate.
     pub fn discard_held(&self, client: u64) {
         if let Some(reader) = self.0.lock().clients.get_mut(&client) {
             reader.held.take();
         }
     }
 
-    /// Sets which invalidations are delayed. Call before a client's command starts, and with [`HoldBack::Nothing`] once its
-    /// replies are queued for sending.
+    /// Sets which of a client's invalidations are delayed, so that they do not overtake its replies. Call it before the client's
+    /// command starts, and again with [`HoldBack::Nothing`] once the replies are queued for sending.
     pub fn hold_back(&self, client: u64, hold_back: HoldBack) {
         let Table { clients, time, .. } = &mut *self.0.lock();
         if let Some(reader) = clients.get_mut(&client) {
@@ -156,8 +160,8 @@ impl TrackingTable {
         }
     }
 
-    /// Tracks the keys that a client's last command has read. Keys that may have changed since it began are invalidated after its
-    /// reply.
+    /// Starts tracking keys for a client after its command has already read them. If a key may have changed since the command
+    /// began, the client gets an invalidation after the reply.
     pub(crate) fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
         for key in keys {
             let (mut table, hash) = (self.0.lock(), xxh3_64(key));
@@ -209,8 +213,8 @@ impl TrackingTable {
         }
     }
 
-    /// Handles a write with an unknown outcome. It may take effect after the client's next read, so it must be reported despite
-    /// `NOLOOP`.
+    /// Invalidates the whole cache of a client whose write has an unknown outcome, and gives the client a new writer id. If the
+    /// write takes effect later, `NOLOOP` then does not suppress its invalidation.
     pub(in crate::replication) fn note_unknown_write(&self, writer: WriterId) {
         let mut table = self.0.lock();
         if let Some(reader) = table

@@ -9,7 +9,7 @@ pub(super) struct Routing {
     /// A hash of the live nodes and each partition's coordinator. While all live peers have the same hash, polling them misses no
     /// change to a key that this node's clients have read.
     pub(crate) digest: u64,
-    /// The live peers that can be polled.
+    /// The live peers that support client tracking, and so can be polled for changed keys.
     pub(crate) peers: Vec<NodeId>,
     /// Whether all members support client tracking.
     pub(crate) is_supported: bool,

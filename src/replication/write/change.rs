@@ -86,7 +86,8 @@ impl Evaluator {
         )
     }
 
-    /// Refuses a command whose deadline has passed: its client has received `UNKNOWN`, and may have read the key since.
+    /// Refuses a command whose deadline has passed. Its client has received `UNKNOWN` and may since have read the key to learn
+    /// the outcome, so the command must no longer take effect.
     pub(crate) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
@@ -94,8 +95,8 @@ impl Evaluator {
         }
     }
 
-    /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
-    /// keyspace events.
+    /// Runs a write command on a draft. Collects in `noted` what must be published afterwards: a script's messages and, if
+    /// enabled, the keyspace events.
     pub(crate) fn change(
         &self,
         call: &Call,
@@ -110,7 +111,8 @@ impl Evaluator {
         answer
     }
 
-    /// Runs a [write command](Evaluator::change) without counting expired keys. `digest_offset` hides no-op writes from `WATCH`.
+    /// Runs a write command like [`Evaluator::change`], but does not count expired keys in the statistics. `digest_offset`
+    /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
     #[inline]
     pub(crate) fn change_watched(
         &self,
@@ -139,7 +141,8 @@ impl Evaluator {
         }
     }
 
-    /// Discards the events and messages of an uncommitted draft, and undoes its adjustments to `WATCH` fingerprints.
+    /// Discards the events and messages of a draft that will not be committed. Also undoes the corrections to key digests that
+    /// would have hidden the draft's no-op writes from `WATCH`.
     pub(crate) fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();
@@ -149,7 +152,7 @@ impl Evaluator {
         }
     }
 
-    /// Runs a single command or script over a draft, and notes its events.
+    /// Runs a single command or script on a draft, and collects its keyspace events, published messages and `MONITOR` lines.
     fn change_one(
         &self,
         call: &Call,

@@ -56,7 +56,7 @@ enum Expected {
     Streamed(Receipt),
     /// The response to a separate request.
     Called(Call),
-    /// The local commit.
+    /// The commit of the write to this node's own store.
     Committed(Ticket, CommitWait),
 }
 
@@ -64,9 +64,10 @@ enum Expected {
 enum Polled {
     /// The replica at this index of `pending` has responded.
     Answer(usize, Ack),
-    /// No response yet. A stream batch will wake the task when it is acknowledged or overdue.
+    /// No replica has responded yet. The caller needs no timer: it is woken when the batch that carries the write is acknowledged
+    /// or becomes overdue.
     Timely,
-    /// No response yet, and the caller must set its own timer.
+    /// No response yet. Nothing will wake the task when the response is overdue, so the caller must set a timer.
     Unwatched,
 }
 
@@ -75,8 +76,8 @@ enum Polled {
 pub(in crate::replication) struct Under {
     /// The coordinator's term, if it holds one.
     pub(crate) term: Option<Term>,
-    /// Whether stand-ins check for conflicts if the write depends on data that it read. Their rows are often stale, so they never
-    /// check in a strict quorum, and only once in a sloppy one.
+    /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
+    /// strict quorum, and only once per write in a sloppy one.
     pub(crate) stand_ins_check: bool,
     /// Whether this is a strict write whose term replicas must record: see [`strict`](super::strict).
     pub(crate) exact: bool,
@@ -176,7 +177,7 @@ impl Replicator {
         conditional: bool,
     ) -> Box<FanOut> {
         if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
-            // If the hint cannot be stored, handing off the region delivers the change.
+            // Ignore a failure to store the hint: the owner still receives the change when this stand-in hands off the region.
             let _ = self
                 .core
                 .replica
@@ -284,7 +285,8 @@ impl Replicator {
         let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
         let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
-        // Even without stand-ins, await the responses to unbatched requests, because they measure the peer's latency and health.
+        // Await the remaining responses if a stand-in could replace a replica that fails. Also await those to requests sent
+        // outside a batch, because they are used to measure the peer's latency and health.
         let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
         if is_watched
             && !fan_out.pending.is_empty()
@@ -294,7 +296,8 @@ impl Replicator {
         }
     }
 
-    /// Handles the remaining acknowledgements: by callback while stream batches are on time, and otherwise in a task.
+    /// Handles, in the background, the acknowledgements that are still outstanding for a write. To avoid spawning a task, it uses
+    /// a callback as long as all of them belong to stream batches that are not overdue.
     fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
@@ -314,7 +317,8 @@ impl Replicator {
         }
     }
 
-    /// Continues a fan-out when its first pending batch is acknowledged or overdue.
+    /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
+    /// overdue. For an overdue batch, a separate task continues the wait.
     fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
         let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
         match delivery {
@@ -337,8 +341,8 @@ impl Replicator {
         }));
     }
 
-    /// Marks the write's coordinator as deposed if this node knows a later term. Call after the local commit: a new coordinator
-    /// whose term this node granted before the commit may have read the rows without this write.
+    /// Records in `fan_out` that this coordinator was deposed, if this node knows a term later than `term`. Call it after the
+    /// local commit, because until then a new coordinator may read this node's rows and miss the write.
     pub(crate) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.core.replica.terms().latest(region.partition);
         if known > term {
@@ -439,8 +443,8 @@ impl FanOut {
         }
     }
 
-    /// Polls for the next acknowledgement from a replica. Waits for the local commit only if `awaits_commit` is set; otherwise
-    /// the task that sends the batch of deltas does so.
+    /// Polls for the next acknowledgement from a replica. Unless `awaits_commit` is set, this node's own commit is reported only
+    /// if it is already complete; waiting for it is left to the task that sends the batch of deltas.
     fn poll(
         &mut self,
         replicator: &Replicator,
@@ -556,7 +560,8 @@ impl FanOut {
             .map(|(replica_slot, _)| replica_slot.node)
     }
 
-    /// Stops delaying a new coordinator, once no client waits for this write.
+    /// Drops the guard that delays a new coordinator's takeover while replicas fetch this large write. Call it once no client
+    /// waits for the write.
     pub(super) fn release_term(&mut self) {
         self.slow = None;
     }
@@ -589,7 +594,7 @@ impl FanOut {
         &self.conflicts
     }
 
-    /// Forgets the later terms and conflicts that were reported.
+    /// Clears the replicas' reports of later terms and conflicts, so that waiting for acknowledgements can continue.
     fn acquit(&mut self) {
         self.deposed = None;
         self.conflicts.clear();
@@ -640,8 +645,8 @@ impl FanOut {
                     votes: false,
                     ..replica_slot
                 });
-                // The replica has the delta but does not vote, so it needs a stand-in, unless it
-                // already has one.
+                // The replica stored the delta but does not count toward the quorum, so send the delta to a stand-in too. If the
+                // replica was already known not to count, it has a stand-in.
                 if replica_slot.votes {
                     self.replace(replicator, replica_slot);
                 }
@@ -688,7 +693,7 @@ fn delta_in(request: Request) -> Delta {
         Request::Delta(DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. }) => {
             delta
         }
-        // No other request carries a delta.
+        // Only `Apply` and `Keep` carry a delta. For any other request, return an empty placeholder.
         _ => Delta::new(Region {
             db: Db(0),
             partition: Partition(0),

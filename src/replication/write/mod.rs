@@ -61,7 +61,7 @@ use crate::model::{Delta, Draft};
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
 
-/// A change that is committed here, with its fan-out.
+/// A locally committed write, with the state of its replication to the other replicas.
 type Replicated = Commit<Box<FanOut>>;
 
 /// The state of an unfenced write in progress.
@@ -79,20 +79,21 @@ pub(super) struct Writing {
     repeats: u32,
     /// Counts the write towards this node's load.
     _entered: Entered,
-    /// Keeps the fetched rows of a region that this node does not own.
+    /// Prevents a region that this node does not own from being dropped while the write uses the rows fetched into it.
     _pinned: Vec<Pinned>,
 }
 
 /// A write that was evaluated and committed here, and is being replicated.
 pub(super) struct Attempt {
     pub reply: Reply,
-    /// `Done`, unless the write was withdrawn and its second evaluation failed.
+    /// `Done`, unless the write had to be undone and the command failed when it was run again.
     pub outcome: CommandOutcome,
     /// The term under which the delta is sent.
     pub term: Term,
     /// The last dot that the write issued.
     pub last: Dot,
-    /// Whether the write deleted or overwrote a counter, whose total a second evaluation could not read again.
+    /// Whether the write deleted or overwrote a counter. If so, evaluating the write again after a conflict would no longer find
+    /// the counter's old total.
     pub took_sums: bool,
     pub fan_out: Box<FanOut>,
 }
@@ -153,8 +154,8 @@ impl UnfencedWriter {
         command: WriteCommand,
         router: impl FnOnce() -> Router,
     ) -> Started {
-        // Even a region with one owner needs a term for strict writes: while that owner is not ready, an owner of the partition's
-        // other databases may coordinate it.
+        // Strict writes need a term even if the region has only one owner, provided that the partition has more owners for other
+        // databases. One of those may coordinate the region while its owner is not ready.
         let needs_term = || {
             view.ring.owners(region.partition).len() > 1 && self.core.quorums.write(&task, 1).strict
         };
@@ -274,7 +275,7 @@ impl UnfencedWriter {
             self.await_authority(&writing).await;
         }
         if let Onwards::Elsewhere = self.core.onwards(writing.region, &writing.task) {
-            // Another coordinator took over, or came back, and nothing is written yet.
+            // Another node has become the coordinator meanwhile. Nothing is written yet, so the command can safely be forwarded.
             return router.forward(writing.region, &mut writing.task).await;
         }
         let taking_over = self.take_over(&writing, None, &[]);
@@ -356,7 +357,8 @@ impl UnfencedWriter {
     async fn await_authority(&self, writing: &Writing) {
         let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         if self.core.view.load().is_proxy(writing.region) {
-            // A substitute for owners that are not ready never becomes authoritative, so it must pull from them each time.
+            // This node coordinates only because the owners are not ready. It never becomes authoritative, so it must pull the
+            // region before every script.
             let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
@@ -369,7 +371,8 @@ impl UnfencedWriter {
         }
     }
 
-    /// Pulls the whole region after the term is claimed, because a script with a strict quorum may read undeclared keys.
+    /// Pulls a region's missing writes from its owners before a script runs with a strict quorum. The whole region is needed,
+    /// because the script may read undeclared keys. Call this after claiming the term.
     async fn pull_for_script(&self, writing: &Writing) -> Result<(), CatchUpError> {
         if !writing.need.strict || self.terms.is_authoritative_in(writing.region) {
             return Ok(());
@@ -437,7 +440,8 @@ impl UnfencedWriter {
             }
             return Ok((granted_term.term, vetted));
         }
-        // Drop the grants, so that the next try requests the term from other owners.
+        // Too few of the owners that granted the term have responded. Forget their grants, so that a retry can request the term
+        // from other owners.
         self.terms.let_go(region.partition, granted_term.term);
         if strict {
             Err(WriteError::FewAnswers {
@@ -480,7 +484,7 @@ impl UnfencedWriter {
         self.asking(others, candidates, false)
     }
 
-    /// Returns the query for a read that precedes a write.
+    /// Returns the options of the quorum read that precedes a write, which needs responses from `others` of the `candidates`.
     fn asking(&self, others: usize, candidates: Nodes, repairs: bool) -> Asking {
         Asking {
             others,
@@ -536,7 +540,8 @@ impl UnfencedWriter {
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
-    /// Builds the `Attempt` for an evaluated write; `None` if it changed nothing.
+    /// Returns the reply of a locally committed write, and the `Attempt` that tracks its replication. There is no `Attempt` if
+    /// the write changed nothing.
     pub(super) fn attempted(
         &self,
         region: Region,
@@ -681,7 +686,7 @@ impl UnfencedWriter {
             .map(|replica_slot| replica_slot.node)
             .collect();
         if nodes.is_empty() {
-            // A write that changed nothing has no acknowledgements, so report only this node.
+            // A write that changed nothing was sent to no replica, so its `REPORT` reply lists only this node.
             nodes.push(self.core.view.load().me);
         }
         self.core.reported(finished, *region, need.replicas, nodes)

@@ -35,8 +35,8 @@ use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::resp::Reply;
 
-/// The limit on conflict resolution tries once the deadline has passed. Each try counts as progress, and would otherwise extend
-/// the deadline forever.
+/// The maximum number of tries to resolve a write's conflict after its deadline. Each try extends the deadline, so without this
+/// limit the write might never time out.
 const LATE_TRIES: u32 = 3;
 
 /// The decision about a write that met a conflict or a later term.
@@ -52,7 +52,8 @@ enum Judgement {
 }
 
 impl UnfencedWriter {
-    /// Resolves a conflict before the write's deadline. Large work gets a few more tries, for as long as it makes progress.
+    /// Resolves a write's conflict with a concurrent write, or fails if the deadline has passed. While a large operation makes
+    /// progress in the region, the first `LATE_TRIES` tries may run past the deadline.
     pub(super) async fn resolve_in_time(
         &self,
         writing: &Writing,
@@ -74,7 +75,8 @@ impl UnfencedWriter {
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
-    /// Replaces an attempt that met a later term or a conflict with a new one. `tried` counts the earlier resolutions.
+    /// Handles a write for which a replica reported a later term or a conflicting version: takes over as coordinator, and
+    /// replaces `attempt` with a new one. `tried` is the number of earlier calls for this write.
     async fn resolve_conflict(
         &self,
         writing: &Writing,
@@ -84,8 +86,8 @@ impl UnfencedWriter {
         let region = writing.region;
         let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
-        // Competing coordinators wait for each other's large writes before a takeover, so release this write to avoid a deadlock.
-        // Without a competitor, keep it registered.
+        // Before a takeover, a coordinator waits for its competitor's large writes, so two competitors could deadlock. If there
+        // is a competitor, stop making it wait for this write.
         if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
             attempt.fan_out.release_term();
         }
@@ -98,7 +100,8 @@ impl UnfencedWriter {
         }
         let (term, _) = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
-            // Treat the write as deposed: another node may have held a term in between, and not yet responded.
+            // This node's term has changed since it sent the write. Another node may have coordinated between the two terms, so
+            // treat the write as that of a deposed coordinator.
             attempt.fan_out.depose(term);
         }
         let replica_slots = self.core.view.load().replica_slots(region);
@@ -179,8 +182,8 @@ impl UnfencedWriter {
             // The client's context defines what the write replaces, and siblings are an expected result. The write must also keep
             // its dot, which may already be in another client's context.
             _ if names_its_context(writing) => Judgement::Stands,
-            // The conflict is spurious: this node was not deposed, and has received no new version since the evaluation. It was
-            // reported by a pending owner with a stale row.
+            // Keep the write if this node was not deposed and has received no new version since it evaluated the command. The
+            // conflict is then spurious: a pending owner reported it because of a stale row.
             _ if attempt.fan_out.deposed().is_none()
                 && !self
                     .core
@@ -199,8 +202,8 @@ impl UnfencedWriter {
                 .count_again(delta)
                 .map_or(Judgement::Stands, Judgement::Replies),
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, outcome),
-            // An interim coordinator may have replaced and then deleted the value that this write
-            // built on. That leaves no trace, and the reply would report a value that was gone.
+            // While this node was deposed, another coordinator may have replaced and then deleted the value that this write
+            // modified. That cannot be detected, so reply `UNKNOWN` rather than with a result computed from a deleted value.
             WriteOutcome::Stands if conditional && went_on && is_awaited_strict && is_deposed => {
                 Judgement::Unknown
             }
@@ -209,8 +212,9 @@ impl UnfencedWriter {
                 Gone::Removed => Judgement::Again,
                 _ => Judgement::Unknown,
             },
-            // A later coordinator may have discarded this write because of its outdated term, and only that node would know. If
-            // the write were acknowledged, an older value could then win over it.
+            // The write is gone, but perhaps was not overwritten: a newer coordinator may have discarded it for its outdated
+            // term, which this node cannot tell. Report an unknown outcome, or a client could read an older value after an
+            // acknowledged write.
             WriteOutcome::Replaced
                 if !writing.abandoned
                     && is_deposed
@@ -221,9 +225,9 @@ impl UnfencedWriter {
             }
             WriteOutcome::Replaced if !is_awaited_strict || !conditional => Judgement::Stands,
             WriteOutcome::Replaced => Judgement::Unknown,
-            // Keep both values as siblings. Withdrawing the write would also lose the value that it replaced, which may have been
-            // acknowledged and which the competing write may never have seen. The reply is uncertain if a later coordinator, or a
-            // client reading from stand-ins, may have seen another result.
+            // Keep this write and the competing one as siblings. Undoing this write would also lose the value that it replaced,
+            // which may have been acknowledged and which the competing write may never have seen. Report an unknown outcome if a
+            // later coordinator, or a client reading from stand-ins, may have seen another result.
             WriteOutcome::Contested if conditional && went_on => {
                 if strict && !is_deposed || !is_awaited_strict {
                     Judgement::Stands
@@ -235,8 +239,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Judges a strict increment, whose reply must be unique. A recomputed reply could equal that of a later increment that
-    /// already includes this one.
+    /// Decides the outcome of a strict increment that met a conflict or a later term. No two increments may return the same
+    /// number, so recomputing the reply is not always safe: it could equal the reply to a later increment that already includes
+    /// this one.
     fn judge_strict_increment(
         &self,
         attempt: &Attempt,
@@ -245,7 +250,8 @@ impl UnfencedWriter {
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
         let last = attempt.last;
-        // Recompute the reply first, so that the rows read below contain every increment that it includes.
+        // Recompute the counter's value for the reply before checking the rows below. In the opposite order, the reply could
+        // include an increment that arrived after the check.
         let counted = self.count_again(delta);
         let mut has_rival = false;
         let mut is_overtaken = false;
@@ -261,8 +267,8 @@ impl UnfencedWriter {
                 if version.dot.actor == last.actor && matches!(version.payload, Payload::Share(_)) {
                     is_overtaken |= version.dot.counter > last.counter;
                 } else {
-                    // Look for a version that the reply omits. On a retry, the delta's list of seen versions may include such
-                    // ones.
+                    // Detect a concurrent version that the increment's reply does not account for. On a retry, assume that any
+                    // version may be one, because `delta.kept` may by then list versions that the command never saw.
                     has_rival |= tried > 0 || !delta.kept.contains(&version.dot);
                 }
             }
@@ -276,9 +282,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Resolves a conflict for a write that removed data. The removal cannot be undone, so a second evaluation would not find the
-    /// data (a counter's sum, the source of a rename). A value now in the row may have been written after the removal and must
-    /// stay, or before it and must go. With a strict quorum, guessing could give a wrong reply.
+    /// Decides the outcome of a conflicting write that removed data, such as a counter's sum or the source of a rename. Running
+    /// it again would not find that data. It is also unknown whether a concurrent value came before the removal or after it, so
+    /// with a strict quorum a doubtful case yields `UNKNOWN`.
     fn judge_taken(
         &self,
         writing: &Writing,
@@ -297,14 +303,15 @@ impl UnfencedWriter {
                 Judgement::Stands
             }
         } else if left && only_removes && !attempt.took_sums {
-            // Repeat the deletion. Concurrent increments count as if they came after it.
+            // Repeat the deletion to remove the versions that it had not seen. Concurrent increments are treated as happening
+            // after the deletion.
             Judgement::Again
         } else {
             Judgement::Stands
         }
     }
 
-    /// Returns whether a row holds a version that the removal had not seen.
+    /// Returns whether a row that `delta` deletes still holds a concurrent version, which the deleting command had not seen.
     fn has_left_something(&self, delta: &Delta) -> bool {
         let now = self.core.env.now_ms();
         delta
@@ -317,8 +324,9 @@ impl UnfencedWriter {
             })
     }
 
-    /// Recomputes an increment's reply: the merged counter value minus this node's later increments. Returns `None` if the
-    /// counter is gone, in which case the deleting command had seen the increment.
+    /// Recomputes the reply to the increment in `delta` after other replicas' versions were merged: the counter's current value,
+    /// minus the increments that this node made later. Returns `None` if the counter has since been deleted by a command that saw
+    /// this increment.
     fn count_again(&self, delta: &Delta) -> Option<Reply> {
         let [(row, change)] = delta.rows.as_slice() else {
             return None;
@@ -361,7 +369,8 @@ impl UnfencedWriter {
         let mut fan_out = self
             .replicator
             .start_fan_out(replica_slots, delta, under, conditional);
-        // The delta is already submitted locally, so the latest ticket covers it.
+        // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
+        // waiting for the queue's last ticket suffices.
         self.replicator.commit_here(
             &mut fan_out,
             replica_slots,
@@ -391,7 +400,7 @@ impl UnfencedWriter {
         }
     }
 
-    /// Withdraws the write and evaluates the command again, in one draft.
+    /// Undoes a write that had a conflict, and runs its command again. Both happen in one draft, and so commit atomically.
     fn evaluate_again(
         &self,
         writing: &Writing,
@@ -401,7 +410,7 @@ impl UnfencedWriter {
     ) -> Result<Attempt, WriteError> {
         let former = attempt.fan_out.delta();
         let call = writing.task.call();
-        // The first attempt has already published its events.
+        // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
             let answer =
                 self.evaluator
@@ -432,7 +441,8 @@ impl UnfencedWriter {
             .map_or_else(CommandError::outcome, |_| CommandOutcome::Done);
         let (reply, commit) = match again {
             Ok(done) => done,
-            // The second evaluation failed; the first attempt is still withdrawn.
+            // Running the command again failed. Its first attempt must still be undone, so replace that attempt with an empty
+            // change.
             Err(error) => {
                 let nothing = |_: &mut Draft| Ok::<(), Fault>(());
                 let replicate = replicate_under(Under::plain(Some(term)));
@@ -454,8 +464,9 @@ impl UnfencedWriter {
     }
 }
 
-/// Adjusts the resolution of a conflict to preserve pipeline order. A write must not take effect after the client's next command,
-/// whether by a second evaluation or at a coordinator that ran that command first.
+/// Overrides a conflict's resolution if the write could otherwise take effect after the client's next pipelined command. That can
+/// happen if the write is evaluated again, or if a new coordinator ran the next command first. A strict write then replies
+/// `UNKNOWN`; any other keeps its first result.
 fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement) -> Judgement {
     let is_moved = matches!(judgement, Judgement::Again);
     if !writing.task.is_followed || writing.abandoned {
@@ -469,14 +480,16 @@ fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement)
     }
 }
 
-/// Returns the dots of a strict increment whose client is still waiting; `None` for other writes.
+/// Returns the dots of a strict increment whose client is still waiting, so that the caller can check whether a later coordinator
+/// has seen them. Returns `None` for other writes.
 fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
     let delta = attempt.fan_out.delta();
     let new = || new_versions(delta).map(|version| version.dot).collect();
     (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
 }
 
-/// Returns whether a delta writes a string value. Only such values are discarded when their coordinator was deposed.
+/// Returns whether a delta writes a string value. A new coordinator may discard a deposed coordinator's string values, but none
+/// of its other changes.
 fn sets_strings(delta: &Delta) -> bool {
     let is_value = |version: &Version| matches!(version.payload, Payload::Value(_));
     delta
@@ -498,10 +511,10 @@ fn names_its_context(writing: &Writing) -> bool {
     writing.task.spec.has(Mark::NamesContext)
 }
 
-/// A transaction is evaluated again only if it incremented nothing, and either replaced nothing
-/// or read nothing. Otherwise its increments would count twice, or a second run that differs
-/// would lose the values that the first replaced. Also, a later coordinator may have deleted
-/// the values that it read.
+/// Decides how to resolve a transaction's write conflict. The transaction is never evaluated again if it incremented a counter,
+/// since the increment would count twice. Nor is it if it both read and overwrote data: a second run might write other keys, and
+/// the values that the first overwrote would be lost. If it read data and this node was deposed, its reply is unreliable, since
+/// the new coordinator may have deleted that data.
 fn judge_transaction(writing: &Writing, attempt: &Attempt, outcome: WriteOutcome) -> Judgement {
     let delta = attempt.fan_out.delta();
     let went_on = attempt.took_sums || supersedes(delta);

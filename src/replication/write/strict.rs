@@ -32,10 +32,12 @@ use crate::replica::Replica;
 use crate::replication::Task;
 use crate::replication::quorum::to_meet_all;
 
-/// The number of dot ranges whose terms are kept per partition. Consecutive writes of one coordinator form one range.
+/// For each partition, this node remembers the term of this many recent runs of writes. A run is a range of consecutive dots from
+/// one coordinator.
 const REMEMBERED: usize = 64;
 
-/// The limit per region on ranges of dots whose terms were forgotten. Beyond it, an actor's ranges are merged into one.
+/// The maximum number of intervals in a region's set of dots whose terms are no longer recorded. Beyond it, an actor's intervals
+/// are merged into one to bound memory use.
 const FORGOTTEN_INTERVALS: usize = 64;
 
 /// The term recorded for writes of a cluster's first node before any term was claimed. Distinct from [`Term::NONE`], which means
@@ -45,7 +47,8 @@ const FOUNDERS: Term = Term {
     node: NodeId(1),
 };
 
-/// Returns the term to record for a write. [`Term::NONE`] would mean "unknown" there, so it becomes [`FOUNDERS`].
+/// Returns the term to record for a write. A write made before any term was claimed gets [`FOUNDERS`], because a recorded
+/// [`Term::NONE`] means "unknown".
 pub(super) fn remembered(term: Term) -> Term {
     max(term, FOUNDERS)
 }
@@ -64,7 +67,7 @@ struct Run {
 #[derive(Debug, Default)]
 struct Remembered {
     runs: Vec<Run>,
-    /// The dots whose terms this node may have forgotten.
+    /// The dots for which this node may no longer know under which term they were written.
     forgotten: BTreeMap<Db, Clock>,
 }
 
@@ -81,17 +84,18 @@ struct Removed {
 pub(super) enum Gone {
     /// A later write overwrote it, as far as this node knows.
     Replaced,
-    /// It was removed as a deposed coordinator's write, and never took effect.
+    /// The write was removed because its coordinator had been deposed. It never took effect.
     Removed,
-    /// Ambiguous: a deposed coordinator's version was removed from the row, and may have overwritten this write before that.
+    /// It is unknown whether the write took effect: it may have been overwritten by a deposed coordinator's version, which was
+    /// itself removed later.
     Either,
 }
 
-/// What is known of the terms under which some versions were written.
+/// The result of asking the owners under which coordinator terms the given versions were written.
 pub(super) enum KnownTerms {
     /// For each version, the latest term under which it was written or seen.
     Terms(Vec<Term>),
-    /// A replica may have lost its record of the terms, or an owner was removed.
+    /// The versions' terms cannot be determined, because a replica may have lost its record of them or an owner was removed.
     Forgotten,
     /// Too few owners responded.
     TooFew,
@@ -104,7 +108,8 @@ pub(in crate::replication) struct Written {
 }
 
 impl Written {
-    /// Creates an empty record, in which the terms of all existing versions are unknown.
+    /// Creates an empty record of the term under which each version was written. For versions that `replica` already has, the
+    /// term is reported as unknown.
     pub(in crate::replication) fn new(replica: &Replica) -> Written {
         let places = (0..replica.partitions().count()).map(|_| Mutex::default());
         let written = Written {
@@ -115,7 +120,8 @@ impl Written {
         written
     }
 
-    /// Marks the terms of all dots seen in these regions as possibly forgotten, unless a term is recorded.
+    /// Records that this node may no longer know under which terms the existing writes in the selected regions were made. Terms
+    /// that are still recorded stay valid.
     fn forget(&self, replica: &Replica, regions: impl Fn(Region) -> bool) {
         for region in replica.regions().filter(|region| regions(*region)) {
             if let Some(place) = self.places.get(usize::from(region.partition.0)) {
@@ -136,7 +142,8 @@ impl Written {
         };
         let mut place = place.lock();
         let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
-        // Also record dots that the command both issued and superseded, or each deletion would start a new range.
+        // Terms are stored per range of consecutive dots. Include the dots that the command both issued and superseded, or each
+        // deletion would leave a gap and need a new range.
         let superseded = delta.rows.iter().flat_map(|(_, change)| &change.superseded);
         // Also record this term for the versions that the command read and left in place.
         for dot in new
@@ -148,8 +155,8 @@ impl Written {
         }
     }
 
-    /// For each dot, the latest known term under which it was written, or seen and kept;
-    /// [`Term::NONE`] if there is none. Returns `None` if this node may have forgotten one.
+    /// Returns, for each dot, the latest term in which a strict write created that version, or read it and left it in place;
+    /// [`Term::NONE`] if there is none. Returns `None` if the record of any dot has been discarded.
     fn of(&self, region: Region, dots: &[Dot]) -> Option<Vec<Term>> {
         let remembered = self.places.get(usize::from(region.partition.0))?.lock();
         let forgotten = remembered.forgotten.get(&region.db);
@@ -221,7 +228,9 @@ impl Remembered {
         if self.runs.len() == REMEMBERED {
             let run = self.runs.remove(0);
             let forgotten = self.forgotten.entry(run.db).or_default();
-            // To bound memory, also mark the gaps between ranges as forgotten. At worst this keeps extra siblings.
+            // `forgotten` holds the dots whose terms this node no longer knows. Once it has too many ranges, add all of this
+            // actor's earlier dots too, which merges the ranges and bounds memory. At worst, some siblings are then kept that
+            // could have been removed.
             let is_full = forgotten.len_intervals() >= FORGOTTEN_INTERVALS;
             forgotten.add_interval(run.actor, if is_full { 1 } else { run.first }, run.last);
         }
@@ -236,12 +245,14 @@ impl Remembered {
 }
 
 impl UnfencedWriter {
-    /// Records that a strict write was made or confirmed under `term`.
+    /// Records `term` as the term of the versions in a strict-quorum write. If two such versions turn out to be concurrent, the
+    /// one with the earlier term is removed.
     pub fn note_written(&self, delta: &Delta, term: Term) {
         self.written.note(delta, term);
     }
 
-    /// Records that this node copied these regions as a new or recovering owner, and so does not know the terms of their writes.
+    /// Marks the terms of all existing writes in the selected regions as unknown. Called when a new or recovering owner has
+    /// copied the regions from peers, because copied rows do not carry their terms.
     pub(crate) fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
         self.written.forget(&self.core.replica, regions);
     }
@@ -257,8 +268,8 @@ impl UnfencedWriter {
         )
     }
 
-    /// Removes the values of deposed coordinators from keys that have gained siblings. The next
-    /// write would do so, but none may come.
+    /// Removes the values that deposed coordinators wrote from keys that recently gained siblings. Otherwise these values would
+    /// remain until the key is next written.
     pub(crate) async fn repair_siblings(&self) {
         for (region, row) in self.core.replica.new_siblings().take() {
             if self.core.view.load().coordinator(region.partition) == Some(self.core.view.load().me)
@@ -331,10 +342,11 @@ impl UnfencedWriter {
         })
     }
 
-    /// Removes values of deposed coordinators that are siblings of a later coordinator's value. The
-    /// caller must just have read these rows from the owners that granted its term. Returns whether
-    /// that could be decided: a write that builds on the wrong sibling would hide an acknowledged
-    /// one.
+    /// Removes values of deposed coordinators that are siblings of a later coordinator's value. The caller must just have read
+    /// these rows from the owners that granted its term.
+    ///
+    /// Returns false if too few nodes answered to establish the siblings' terms. A write could then build on the wrong sibling
+    /// and hide an acknowledged one.
     pub(super) async fn remove_deposed(
         &self,
         region: Region,
@@ -385,8 +397,8 @@ impl UnfencedWriter {
         Ok(true)
     }
 
-    /// Asks the owners that granted this node's term under which terms these dots were written, or
-    /// seen.
+    /// Returns, for each of `dots`, the latest term under which that version was written or seen. Combines this node's record
+    /// with those of the owners that granted its current term.
     pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> KnownTerms {
         let view = self.core.view.load_full();
         if !view
@@ -451,7 +463,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_with_gaps_between_their_dots_take_bounded_memory() {
+    fn the_record_of_each_writes_term_stays_bounded_even_for_non_consecutive_dots() {
         let mut remembered = Remembered::default();
         let dots = || (1..5_000).map(|n| Dot::new(ActorId(n % 3), 2 * n));
         dots().for_each(|dot| remembered.note(Db(0), dot, FOUNDERS));

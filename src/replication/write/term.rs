@@ -12,8 +12,8 @@
 //! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Other
 //! owners catch up without a claim.
 //!
-//! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
-//! hide the write from the read that follows the grant.
+//! Owners and the coordinator check a delta's term after applying the delta. If they checked first, a new coordinator could
+//! obtain a later term and read between the check and the write, and would miss a write that is then acknowledged.
 //!
 //! Only current owners are read from: a former owner may have dropped the partition, and waiting for it would never
 //! end. How grants outlast a lost disk and a change of owners is in [`succession`].
@@ -78,11 +78,11 @@ struct PartitionTerm {
     claimed: Option<Term>,
     authoritative: bool,
     caught_up: bool,
-    /// Owners that have come up and granted nothing since: they may know a later term.
+    /// Owners that have not granted this node's term since they last became live. They may know of a later term.
     unasked: Nodes,
     /// When an owner that has yet to grant this node's term last came up.
     came_up: Option<Instant>,
-    /// Writes of this node that its replicas may still be fetching.
+    /// The number of large writes whose data replicas may still be fetching from this node.
     slow_writes: usize,
 }
 
@@ -156,8 +156,8 @@ impl HeldTerms {
         (self.core.replica.terms().latest(partition) == term).then_some(term)
     }
 
-    /// Marks this node as authoritative: it has pulled `partition` from the owners since they granted its term. That gives
-    /// no authority if a later term has become known, or if too few pending owners have granted it.
+    /// Marks this node as authoritative for `partition`. The caller must have synced it from the owners after they granted the
+    /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
     pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
         if self.binds_pending_owners(partition, &granted_term.granted) {
             self.take_authority(partition, granted_term.term);
@@ -203,8 +203,8 @@ impl HeldTerms {
         });
     }
 
-    /// Returns how many other owners must grant a term and be read, to intersect every write quorum: N − W, plus one if this node
-    /// does not vote.
+    /// Returns how many other owners a new coordinator must get its term and rows from, so as to intersect every write quorum: N
+    /// − W, plus one if this node does not count in quorums.
     pub fn others_to_read(&self, region: Region, write: usize) -> usize {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
@@ -215,8 +215,9 @@ impl HeldTerms {
             .min(owners.saturating_sub(owns.into()))
     }
 
-    /// Returns representative regions of `partition`, each with its smallest W: one for all databases with the default N, and one
-    /// for each database with its own N.
+    /// Returns the regions of `partition` whose quorums must be checked separately, each with its write quorum. One region
+    /// represents all databases with the default replication factor, and has their smallest W. Each database with its own factor
+    /// adds one more.
     pub(crate) fn kinds(
         &self,
         view: &ClusterView,
@@ -231,7 +232,8 @@ impl HeldTerms {
         [rest].into_iter().chain(own).collect()
     }
 
-    /// Returns whether `others` includes N − W other owners of every region of `partition` that this node owns.
+    /// Returns whether this node and `others` together intersect every write quorum: `others` must include N − W owners of each
+    /// region of `partition` that this node owns.
     pub(crate) fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
@@ -270,7 +272,8 @@ impl HeldTerms {
             .collect()
     }
 
-    /// Returns, per partition, a term of this node later than the already used one in `spent`, claiming it if needed.
+    /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
+    /// where necessary.
     pub(in crate::replication) async fn claim_after(
         &self,
         spent: &[(Partition, Term)],
@@ -310,8 +313,8 @@ impl HeldTerms {
         }
     }
 
-    /// Returns whether an owner came up and has not been asked to grant the held term. If it names a later term only after a
-    /// write, that write's outcome may be unknown.
+    /// Returns whether an owner has become reachable that was never asked to grant this node's term. A strict write asks it
+    /// first: if that owner revealed a later term only in response to the write, the write's outcome could be unknown.
     pub(super) fn has_unasked_owner(&self, partition: Partition) -> bool {
         let came_up_since = |place: &mut PartitionTerm| {
             let asked = place
@@ -323,8 +326,8 @@ impl HeldTerms {
         self.with(partition, came_up_since).unwrap_or(false)
     }
 
-    /// Sends this node's terms, where they are the latest, to the partitions' new coordinators. A node that came up during the
-    /// claim would otherwise learn them only when it writes.
+    /// For each partition whose latest term belongs to this node, sends that term to the next coordinator. If that node was still
+    /// starting when the term was claimed, it would otherwise learn of the term only during its first write.
     pub(crate) fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
@@ -339,8 +342,8 @@ impl HeldTerms {
         }
     }
 
-    /// Requests grants from the owners that came up after this node claimed its terms. Such an owner may have coordinated under a
-    /// later term while disconnected, and would otherwise report that only after a write.
+    /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
+    /// under a later term while disconnected; without asking, this node would learn that only after making a write.
     pub(crate) async fn resolve_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
@@ -399,8 +402,8 @@ impl HeldTerms {
             {
                 return Some(granted_term);
             }
-            // Ask even if no grant is needed, so that an owner reports a later term before the
-            // write, not after it.
+            // Wait for at least one owner's grant even if the quorum requires none, so that this node learns of a later term
+            // before it writes instead of afterwards.
             let enough = |_, by: &Nodes| {
                 !by.is_empty() && suffice(by) && self.binds_pending_owners(partition, by)
             };
@@ -420,7 +423,8 @@ impl HeldTerms {
             .count()
     }
 
-    /// Returns whether the current owners were asked for grants so recently that asking again is pointless.
+    /// Returns whether the partition's current owners were already asked to grant this term within the last peer timeout, so that
+    /// asking again is pointless.
     fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
             && granted_term.owners == self.core.view.load().sharers(partition)
@@ -490,8 +494,8 @@ impl HeldTerms {
             .collect()
     }
 
-    /// Returns the granters of a term that are live and still own some of the partition. Owners under a newer layout know nothing
-    /// of the term.
+    /// Returns the nodes that granted `granted_term` and are still live owners of the partition. Owners added by a later layout
+    /// are not included, since they do not know the term.
     pub(super) fn live_of(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
         let view = self.core.view.load();
         let owns =
@@ -499,9 +503,9 @@ impl HeldTerms {
         granted_term.granted.iter().copied().filter(owns).collect()
     }
 
-    /// Asks the owners once to grant each partition's term: the one that this node holds, or else a new one. Waits until all
-    /// respond, or for the duration `grace` after `enough` accepts each term's grants. Returns whether an owner knew a later
-    /// term.
+    /// Sends the owners one request to grant a term for each partition: the term that this node holds, or else a new one. Waits
+    /// for all responses, but at most `grace` longer once `enough` is true for every partition's granting nodes. Returns whether
+    /// an owner knew a later term.
     async fn claim_once(
         &self,
         partitions: &[Partition],
@@ -528,7 +532,8 @@ impl HeldTerms {
         let began = Instant::now();
         let sharers = |at: &Partition| self.core.view.load().sharers(*at);
         let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
-        // This node also grants the term and stores its own writes, so it too must wait for the leases that it has granted.
+        // Like every other owner, this node may accept the new term only after the read leases that it gave to an earlier
+        // coordinator have expired.
         let own_grant = self.given_leases.outlast(&claims);
         let (claimed, ()) = join(self.ask_owners(&claims, enough, grace), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
@@ -550,7 +555,8 @@ impl HeldTerms {
                 .any(|(at, term)| self.core.replica.terms().latest(*at) != *term)
     }
 
-    /// Returns this node's last claimed term if it is still the latest, and otherwise a new term.
+    /// Returns the term to request from the owners: the one that this node last claimed if no later one is known, and otherwise a
+    /// new one.
     fn to_claim(&self, partition: Partition) -> Term {
         let known = self.core.replica.terms().latest(partition);
         if self.with(partition, |place| place.claimed).flatten() == Some(known) {
@@ -585,7 +591,8 @@ impl HeldTerms {
         self.ask_for_grants(by_peer, has_enough, grace).await
     }
 
-    /// Sends the claims. Waits until all peers respond, or until `grace` after `has_enough` becomes true.
+    /// Asks each peer to grant the terms listed for it, and collects the responses. Once `has_enough` returns true, waits at most
+    /// `grace` for the remaining peers.
     async fn ask_for_grants(
         &self,
         by_peer: Claims,
@@ -634,7 +641,7 @@ impl HeldTerms {
                 continue;
             };
             if known == term {
-                // This node's own grant is counted separately.
+                // `granted` must list only peers. This node's own vote for the term is added separately, and would count twice.
                 check!(
                     peer != self.core.view.load().me,
                     "this node was counted among the other nodes that granted term {term}"

@@ -38,7 +38,8 @@ fn needs_peers(need: Need, answer: &Answer) -> bool {
 }
 
 impl UnfencedWriter {
-    /// Replies to a write that changed nothing: at once if possible, or else after [peers confirm it](UnfencedWriter::found).
+    /// Replies to a write that changed nothing. Its result may be based on stale data, so the reply waits until [peers confirm
+    /// it](UnfencedWriter::found), unless it needs no peers or this is a sloppy write covered by read leases.
     pub(super) fn start_found(
         self: Arc<Self>,
         view: &ClusterView,
@@ -55,9 +56,9 @@ impl UnfencedWriter {
         }
     }
 
-    /// Replies to a write that changed nothing. It may have read an unacknowledged write, so a strict write replies only once W
-    /// replicas have that data. If they had newer data, the command is evaluated again: a rolled-back disk is detected only by
-    /// asking a peer.
+    /// Replies to a write command that changed nothing. Its reply may depend on data that is not replicated yet, so under a
+    /// strict quorum it waits until W replicas have that data. If they have newer data, for example because this node's disk was
+    /// rolled back unnoticed, the command is evaluated again.
     pub(super) async fn found(
         self: Arc<Self>,
         mut writing: Writing,
@@ -74,7 +75,8 @@ impl UnfencedWriter {
             if self.is_confirmed(region, term).await {
                 return self.answer_unchanged(&writing, answer);
             }
-            // Restart only once, since two sloppy coordinators could keep deposing each other.
+            // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
+            // keep deposing each other.
             if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
                 return self.decide_again(writing, router).await;
             }
@@ -94,12 +96,13 @@ impl UnfencedWriter {
                 return finished;
             }
         }
-        // Confirm the term last. Any later coordinator then pulls the versions that this write read, before it serves leased
-        // reads.
+        // Confirm the term only after reading from the replicas. Any later coordinator then takes over after that read, and so
+        // pulls the versions that this command saw before it serves reads under a lease.
         if need.strict && !self.is_confirmed(region, term).await {
             return self.decide_again(writing, router).await;
         }
-        // Evaluate again only once, since concurrent writes change the rows too.
+        // Run the command again if its rows have changed since it was evaluated. Do so at most once, since concurrent writes
+        // could keep changing them.
         if !std::mem::replace(&mut writing.reevaluated, true)
             && self.known_of(region, &writing.task) != before
         {
@@ -108,7 +111,8 @@ impl UnfencedWriter {
         self.answer_unchanged(&writing, answer)
     }
 
-    /// Returns whether enough owners know no later term, or have promised to grant none.
+    /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
+    /// lease.
     async fn is_confirmed(&self, region: Region, term: Term) -> bool {
         self.leases.unconfirmed(&[(region, term)]).await.is_empty()
     }

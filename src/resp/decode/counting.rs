@@ -10,7 +10,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::ProtocolError;
 use crate::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
 
-/// Once this much of a request has arrived, it is rejected only if memory is exhausted. `max-in-flight` keeps such requests few.
+/// A partly received request of at least this size is rejected only when memory is exhausted, not when it is merely low.
+/// `max-in-flight` already limits the number of such requests.
 const FAR_BYTES: usize = 4 << 20;
 /// Bytes of a large argument that are read at once.
 const READ_BYTES: usize = 256 << 10;
@@ -24,7 +25,8 @@ pub(super) struct Counting {
     share: Option<Share>,
     /// A partly received large argument, with its budget reservation.
     large: Option<(Vec<u8>, Share)>,
-    /// Set once the request is rejected: the number of bytes consumed of the current argument.
+    /// While a rejected request is being discarded: how many bytes of its current argument were skipped. `None` if the request is
+    /// not rejected.
     skipped: Option<usize>,
 }
 
@@ -121,8 +123,9 @@ impl Counting {
     }
 }
 
-/// Returns the capacity for an argument with `come` bytes received: the smallest sufficient value among `length`, `length / 16`,
-/// `length / 256` and so on. Growing copies at most a sixteenth, and a false length allocates little.
+/// Returns the buffer capacity for an argument of the declared `length`, of which `come` bytes have arrived: the smallest of
+/// `length`, `length / 16`, `length / 256` and so on that holds them. Growing the buffer thus copies at most a sixteenth of the
+/// argument, and a client cannot cause a large allocation just by declaring a length.
 fn room_for(come: usize, length: usize) -> usize {
     let steps = std::iter::successors(Some(length), |room| (*room > 0).then_some(room / 16));
     steps
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn argument_capacity_grows_by_factors_of_sixteen() {
+    fn the_argument_vector_grows_sixteenfold_as_the_arguments_of_a_request_arrive() {
         let room = [0, 1, 2, 17, 256, 257, 4_096].map(|come| room_for(come, 4_096));
         assert_eq!(room, [0, 1, 16, 256, 256, 4_096, 4_096]);
     }

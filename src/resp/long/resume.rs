@@ -10,13 +10,14 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Long, More, ReadProgress, Reply};
 
-/// A fallback reply that is requested only on failure, and a digest of the items already sent.
+/// The state needed to resume a streamed reply that fails midway: a future that obtains a second reply to the same command, and a
+/// digest of the items already sent, which that reply must begin with.
 pub(super) struct Resume {
     second: BoxFuture<'static, Option<Reply>>,
     pub(crate) sent: Prefix,
 }
 
-/// The count and digest of the leading elements of a reply.
+/// The count and digest of a reply's first elements, used to check that a retried reply begins with the elements already sent.
 #[derive(Default)]
 pub(super) struct Prefix {
     items: u64,
@@ -44,7 +45,8 @@ impl Resume {
         Box::new(Resume { second, sent })
     }
 
-    /// Returns a fetcher that yields the remaining `left` elements from the fallback reply, or `error` if that fails.
+    /// Returns a callback that continues an interrupted reply: it fetches the last `left` elements from a second run of the
+    /// command. It yields `error` if that run fails or does not match the elements already sent.
     pub(crate) fn into_more(self, left: u64, error: Reply) -> More {
         let rest = self.rest(left).boxed().shared();
         Box::new(move || {

@@ -81,7 +81,7 @@ fn with_own(previous: &Layout, own: Option<u8>) -> Layout {
 }
 
 #[test]
-fn only_per_database_replication_factors_use_the_extended_encoding() {
+fn layout_encoding_changes_format_only_if_a_database_has_its_own_replication_factor() {
     let alike = layout(&[1, 1, 1, 1]);
     let own = with_own(&alike, Some(2));
     assert_eq!((alike.encode()[0], own.encode()[0]), (FORMAT, WITH_OWN));
@@ -151,7 +151,7 @@ fn a_partition_keeps_the_old_replication_factor_until_it_switches_layouts() {
 }
 
 #[test]
-fn reordering_owners_moves_a_database_with_a_lower_replication_factor() {
+fn reordering_owners_moves_data_only_for_a_database_that_uses_a_prefix_of_the_owners() {
     let one = with_own(&layout(&[1, 1, 1]), Some(1));
     let mut two = one.clone();
     two.owners[3].swap(0, 2);

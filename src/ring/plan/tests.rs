@@ -214,7 +214,7 @@ fn a_cluster_grows_from_one_to_eight_and_shrinks_to_three_with_the_least_moves()
 
 /// The lower bound on moved replicas ignores that owners must be distinct and span zones, which can cost extra moves.
 #[test]
-fn total_moves_for_small_changes_are_within_two_percent_of_the_lower_bound() {
+fn single_member_changes_move_at_most_two_percent_more_replicas_than_the_minimum() {
     let mut rng = Rng::new(1);
     let (mut moved, mut least) = (0, 0);
     for _ in 0..400 {
@@ -402,7 +402,7 @@ fn each_node_shares_partitions_with_many_peers_in_new_and_grown_clusters() {
 }
 
 #[test]
-fn fixed_point_scale_is_divisible_by_every_replication_factor() {
+fn the_planners_fixed_point_unit_divides_exactly_among_any_number_of_owners() {
     assert!((1..=u128::from(MAX_REPLICAS)).all(|owners| WHOLE.is_multiple_of(owners)));
 }
 

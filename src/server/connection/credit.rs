@@ -22,7 +22,8 @@ pub(super) fn try_pay(
         || !credit.is_full() && credit.try_spend(args)
 }
 
-/// Waits until eviction has freed space for a command. A script is refused not here, but at its first command that adds data.
+/// Delays a command that may add data until eviction has freed space for it, and fails if the data limit is still exceeded. A
+/// script is only delayed here; it fails at its first command that adds data.
 pub(super) async fn pay(
     session: &Session,
     stats: &Stats,
@@ -43,7 +44,8 @@ pub(super) async fn pay(
     Ok(())
 }
 
-/// Returns the command if it may add data. A prefix such as `DYNAMO.WITH` is skipped.
+/// Returns the command's specification if the command may add data. For a wrapper such as `DYNAMO.WITH`, the wrapped command is
+/// examined.
 fn adding(
     session: &Session,
     spec: Option<&'static Spec>,

@@ -238,7 +238,8 @@ impl Connection {
             }
             return Ok(());
         }
-        // Backpressure already bounds the replies, so only a growing backlog of requests closes the connection.
+        // When the memory budget is exhausted, close the connection only if its backlog of unparsed requests is large and
+        // growing. Unsent replies are already limited by backpressure.
         if bytes > before
             && self.requests.undecoded().len() > 4 * FLUSH_BYTES + READ_BYTES
             && !all.has_capacity(bytes)
@@ -288,7 +289,8 @@ impl Connection {
             self.encode(&Finished::unknown(error).reply);
             ended = Err(End::AfterReply);
         }
-        // Invalidations must follow the replies: in the same write, or with `REDIRECT` after the replies are written.
+        // Send invalidations after the replies, or the client could cache a value that is already invalidated. With `REDIRECT`
+        // they use another connection, so they wait until the replies are written.
         if self.redirects() == Some(false) {
             self.release_invalidations();
         }

@@ -41,7 +41,8 @@ pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<
     let Some(tracking) = &mut session.tracking else {
         return;
     };
-    // As in Redis, CLIENT CACHING lasts for a whole transaction, and over other CLIENT commands.
+    // `CLIENT CACHING` applies only to the next command. As in Redis, a whole transaction counts as one command, and other
+    // `CLIENT` commands do not count.
     tracking.caching &= !tracking.is_caching_spent || session.multi.is_some();
     tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
     tracking.is_supported = node.coordinator.view().load().all_can(TRACKING);

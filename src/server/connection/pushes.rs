@@ -9,9 +9,11 @@ use crate::server::pubsub::Inbox;
 use crate::tls::Stream;
 
 impl Connection {
-    /// Reports a request to `MONITOR` clients, unless it will be rejected.
+    /// Shows a command to `MONITOR` clients, unless its argument count, the connection's state or ACL rules will prevent it from
+    /// running.
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
-        // Redis shows a command after it has run, and by then RESET has ended the monitoring.
+        // Do not report a monitoring client's own `RESET`. Redis reports a command after running it, when `RESET` has already
+        // ended the monitoring.
         let leaves = |spec: &Spec| self.session.monitors && spec.has(Mark::Resets);
         let runs = |spec: &&Spec| {
             spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec)

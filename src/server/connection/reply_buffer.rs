@@ -44,7 +44,7 @@ impl ReplyBuffer {
         std::mem::take(&mut self.long)
     }
 
-    /// Makes the following replies depend on a commit.
+    /// Records that the replies buffered from now on must not be sent until the write with `ticket` is committed.
     #[inline]
     pub(super) fn depend_on(&mut self, ticket: Ticket) {
         let (last, _) = self.commit.get_or_insert((ticket, self.output.len()));
@@ -55,7 +55,8 @@ impl ReplyBuffer {
         self.commit.is_some()
     }
 
-    /// Returns the commit to wait for, and the offset of the first reply that depends on it.
+    /// Takes the ticket of the commit that must finish before the buffered replies are sent, and the buffer offset of the first
+    /// reply that waits for it.
     #[inline]
     pub(super) fn take_commit(&mut self) -> Option<(Ticket, usize)> {
         self.commit.take()
@@ -130,7 +131,8 @@ fn lacks_memory(items: &[Reply]) -> bool {
         && !items.iter().any(Reply::is_error)
 }
 
-/// Returns whether any item is a large value. With very many items, the runtime is first notified that this thread will be busy.
+/// Returns whether any item is a large or streamed bulk string. Before scanning a very long list, tells the async runtime that
+/// this thread will be busy.
 fn has_large(current: &CurrentNode, items: &[Reply]) -> bool {
     if items.len() >= MANY_ARGUMENTS {
         current.get().coordinator.env().step_aside();

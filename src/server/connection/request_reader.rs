@@ -38,7 +38,8 @@ impl Decoded {
         }
     }
 
-    /// Returns the command if it only reads or writes keys. Any other command may change how the next request is decoded.
+    /// Returns the command if it only reads or writes keys, in which case the next request can be decoded before it runs. Other
+    /// commands may change the decoding: `AUTH`, for example, raises the request size limits.
     fn plain(&self) -> Option<&'static Spec> {
         let spec = self.called.as_ref().ok().copied();
         spec.filter(|it| matches!(it.run, Handler::Read(_) | Handler::Write(_)))

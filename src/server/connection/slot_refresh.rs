@@ -25,12 +25,14 @@ use crate::ring::Slot;
 
 /// The delay before a `MOVED` for the same slot map is repeated. It doubles each time.
 const AGAIN: Duration = Duration::from_millis(100);
-/// The maximum number of `MOVED` replies per connection and slot map. They span almost a minute.
+/// The maximum number of `MOVED` replies sent to make one connection load a given slot map. With the doubling delay, sending them
+/// all takes almost a minute.
 const ENOUGH: u32 = 10;
 /// How long the slot map must be stable before a client that was just redirected is redirected
 /// again.
 const CALM: Duration = Duration::from_millis(100);
-/// How long a client has to act on a maintenance notification. By then, its commands for a dead node have been rerouted.
+/// A client that has not reloaded the slot map this long after a maintenance notification is assumed to ignore notifications. By
+/// then, its commands for a dead node have been rerouted.
 const HEEDED_MS: u64 = 500;
 
 /// Paces the `MOVED` replies that make a client reload the slot map.
@@ -38,12 +40,13 @@ const HEEDED_MS: u64 = 500;
 pub(super) struct SlotRefresh {
     /// The hash of the slot map last announced, the number of `MOVED` replies for it, and the time of the last.
     sent: Option<(u64, u32, Instant)>,
-    /// The hash of the slot map at the last request, and when the connection first saw it.
+    /// The hash of the slot map in effect at this connection's last request, and the time of its first request under that map.
     met: Option<(u64, Instant)>,
 }
 
 impl SlotRefresh {
-    /// Returns whether a `MOVED` is due for the slot map with this hash.
+    /// Returns whether it is time to send a `MOVED` reply that makes the client reload the slot map. `hash` identifies the
+    /// current map.
     fn is_due(&mut self, hash: u64, now: Instant) -> bool {
         let since = self
             .met
@@ -61,7 +64,8 @@ impl SlotRefresh {
         }
     }
 
-    /// Records a redirect for this slot map, and returns whether the limit of redirects is reached.
+    /// Counts a `MOVED` reply sent to make the client load the slot map with this hash. Returns true once `ENOUGH` such replies
+    /// were sent for that map.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
         let before = self
             .sent
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn moved_is_sent_ten_times_with_backoff_for_one_slot_map() {
+    fn moved_prompts_a_slot_map_refresh_at_most_ten_times_with_exponential_backoff() {
         assert_eq!(
             sent(|_| 7),
             [
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn moved_is_sent_once_a_second_until_the_slot_map_is_stable() {
+    fn moved_prompts_a_slot_map_refresh_only_once_a_second_while_the_map_keeps_changing() {
         let changing = |n: u64| (n / 50).min(50);
         assert_eq!(sent(changing)[..5], [0, 1_000, 2_000, 2_600, 2_700]);
     }

@@ -64,8 +64,8 @@ impl Queued {
         }
     }
 
-    /// Returns whether the command reads or writes stored data. `DEBUG` is excluded, because it needs a check of the connection
-    /// first.
+    /// Returns whether the command reads or writes stored data. `DEBUG` is excluded, because the connection must first be checked
+    /// against `enable-debug-command`.
     fn is_data(&self) -> bool {
         let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
         !self.denied
@@ -78,7 +78,8 @@ impl Queued {
         !call.reads_undeclared_keys() && call.keys().next().is_some()
     }
 
-    /// Returns whether this is an ordinary data command, which never needs the non-atomic fallback.
+    /// Returns whether this is a data command that needs no special handling inside a transaction. A transaction of only such
+    /// commands never falls back to non-atomic execution.
     fn is_plain_data(&self) -> bool {
         self.is_data() && self.held.is_none() && self.spec.in_draft.is_none()
     }
@@ -382,8 +383,8 @@ impl Connection {
             .map_or(queued.db, Db)
     }
 
-    /// Starts all data commands as one atomic command, if possible. Also returns their keys if the command goes to a single
-    /// coordinator.
+    /// Starts a transaction's data commands as one atomic command, or returns `None` if they cannot run atomically. If that
+    /// command goes to a single coordinator, the result includes the keys that it accesses.
     async fn start_at_once(
         &mut self,
         node: &Arc<Node>,
@@ -426,7 +427,7 @@ impl Connection {
         let Reply::Array(mut replies) = data.reply else {
             return data;
         };
-        // A queued WAIT counts the replicas of these writes.
+        // Record the transaction's writes first, so that a `WAIT` in the same transaction includes them.
         self.wrote.note(&data.wrote, self.is_alone);
         if lists_reads(&self.session, self.session.quorum) {
             for (_, reply) in data_of(&queue)
@@ -443,7 +444,8 @@ impl Connection {
         for queued in queue {
             all.push(if queued.is_data() {
                 let reply = replies.next().unwrap_or(Reply::Nil);
-                // A queued `CLIENT TRACKING` runs after the data commands and misses their keys, so invalidate all keys.
+                // A `CLIENT TRACKING` inside `MULTI` runs after the transaction's data commands, so the keys that they read were
+                // not tracked. Invalidate the client's whole cache.
                 if let Some(now) = &self.session.tracking
                     && tracked
                         .as_ref()
@@ -557,7 +559,8 @@ fn fits_a_draft(queue: &[Queued]) -> bool {
         queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES)
     };
     let from_first = |is: fn(&Queued) -> bool| queue.iter().skip_while(move |queued| !is(queued));
-    // Permissions and scripts are resolved up front, so a command must not depend on an earlier login, ACL or script change.
+    // An atomic transaction checks permissions and looks up scripts before any of its commands runs. It therefore cannot contain
+    // a data command after a login or ACL change, or a script call after a command that manages scripts.
     queue.iter().all(|queued| queued.can_wait() || fits(queued))
         && !from_first(Queued::changes_rights)
             .any(|queued| queued.is_data() || queued.held.is_some())

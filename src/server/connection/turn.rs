@@ -15,7 +15,8 @@ use crate::tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
 const REQUESTS: usize = 1_000;
-/// Limits on pending replies under `maxmemory`: the initial limit, and the highest limit carried over to the next batch.
+/// How many replies of a pipeline may be pending under `maxmemory`: on a new connection, and at most at the start of a later
+/// batch.
 const FIRST_WAITING: (usize, usize) = (4, 32);
 /// Under memory pressure, replies are flushed at this size.
 const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
@@ -76,7 +77,7 @@ impl Connection {
             && (self.requests.pending_bytes() >= STEP || self.server.clients.is_crowded())
     }
 
-    /// Serves a batch under the concurrency limit for its size.
+    /// Serves a batch of requests once the throttle shared by all clients admits a batch of its size.
     pub(super) async fn queue_batch(
         &mut self,
         node: &Arc<Node>,

@@ -277,7 +277,8 @@ impl Sender<'_> {
     }
 
     async fn send_changes(&mut self, export: &Export) -> Result<(), FollowError> {
-        // With `PSYNC`, the follower is marked online at its first acknowledgement instead.
+        // Mark a Redis replica that sent `SYNC` as online now. One that sent `PSYNC` is marked online at its first
+        // acknowledgement.
         if self.wants.command == Some("SYNC") {
             note(self.client, |progress| progress.state = "online");
         }

@@ -284,7 +284,8 @@ fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Returns the upper bound of the bucket of each requested percentile. It underestimates only above the last bucket.
+/// Estimates each latency percentile in `asked`, in microseconds, as the upper bound of its histogram bucket. A latency beyond
+/// the last bucket is reported as that bucket's bound.
 fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> {
     let calls: u64 = stats.buckets.iter().map(Sum::get).sum();
     if calls == 0 {

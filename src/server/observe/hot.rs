@@ -139,7 +139,7 @@ mod tests {
                 start + Duration::from_millis(u64::from(round) * 10),
             );
         }
-        // 100 samples per second represent 6,400 commands, a tenth of them for one key.
+        // 100 samples per second represent 6,400 commands per second. A tenth use the key `hot`, so its rate should be about 640.
         let end = start + Duration::from_secs(60);
         let (key, rate) = hot.hottest(end).swap_remove(0);
         assert_eq!(key, "hot");

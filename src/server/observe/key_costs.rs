@@ -61,7 +61,7 @@ struct Ranking {
 }
 
 impl KeyCosts {
-    /// Notes commands that are about to run, if a measurement is active.
+    /// Starts measuring the per-key cost of commands that are about to run. Returns `None` unless `HOTKEYS` is measuring.
     #[inline]
     pub(crate) fn begin<'a>(
         &self,
@@ -144,7 +144,8 @@ impl KeyCosts {
 }
 
 impl MeteredCalls {
-    /// The sizes of a transaction's replies, relative to each other.
+    /// Returns the approximate size of each command's reply within an `EXEC` reply, for dividing the bytes sent among the
+    /// commands. Empty unless `reply` has one item per command.
     pub(crate) fn weights(&self, reply: &Reply) -> Vec<u64> {
         match reply {
             Reply::Array(items) if items.len() == self.0.len() => {

@@ -25,7 +25,8 @@ impl Server {
         spec: &'static Spec,
         args: &[Bytes],
     ) {
-        // `SKIP_MONITOR` is ignored: only script commands have it, and Redis reports those too when it runs them.
+        // Do not check the `SKIP_MONITOR` flag. Only script commands have it, and Redis shows those to `MONITOR` clients despite
+        // the flag.
         if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
             return;
         }

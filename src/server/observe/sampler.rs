@@ -102,7 +102,7 @@ impl Sums {
     }
 }
 
-/// Takes the samples, and counts the keys of each database.
+/// Collects this node's rates and peaks, and the cluster-wide key count of each database, once a second.
 pub(crate) struct Sampler {
     current: CurrentNode,
     samples: Mutex<Samples>,
@@ -138,7 +138,8 @@ impl Sampler {
         }
     }
 
-    /// Returns the current time if all writes are synced, and otherwise `before`.
+    /// Returns the latest Unix time, in seconds, at which all writes were seen to be synced: now if they are, otherwise the
+    /// previous result `before`.
     pub(super) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.current.get().replica().committer().clone();
         if committer.synced() >= committer.last() {
@@ -220,7 +221,8 @@ impl Sampler {
         }
     }
 
-    /// Returns the databases that are known to have keys, plus one other in rotation.
+    /// Returns the databases whose keys this sample counts across the cluster: those known to be in use, plus one in rotation, to
+    /// discover databases that have keys only on other nodes.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
         let mut local: BTreeSet<Db> = self
             .current

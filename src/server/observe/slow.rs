@@ -71,7 +71,8 @@ impl SlowLog {
         self.kept.lock().entries.truncate(config.slowlog_max_len);
     }
 
-    /// Holds the arguments of a command that may turn out slow.
+    /// Saves a command's arguments before it runs, so that they can be logged if it is slow. Returns `None` if the slow log is
+    /// disabled or excludes the command.
     pub(crate) fn hold(
         &self,
         spec: Option<&'static Spec>,

@@ -38,7 +38,7 @@ impl Spikes {
         self.threshold.store(ms, Ordering::Relaxed);
     }
 
-    /// Records a command's duration, unless the command waits by design.
+    /// Reports a command's duration to the latency monitor, unless it is a blocking command such as `BLPOP`.
     pub(crate) fn ran(&self, spec: &Spec, took: Duration) {
         if !spec.flags.has(Flags::BLOCKING) {
             self.note(
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_second_keeps_its_maximum_and_old_samples_are_dropped() {
+    fn latency_history_keeps_the_worst_spike_per_second_and_only_the_last_160_samples() {
         let spikes = Spikes::default();
         for (at, ms) in [(1, 900), (2, 5), (2, 7), (2, 6)] {
             spikes.keep("command", at, ms);

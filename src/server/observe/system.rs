@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn this_process_is_resident_has_files_open_and_started_in_the_past() {
+    fn process_statistics_report_plausible_memory_open_files_and_start_time() {
         let process = Process::read();
         assert!(process.resident > 0 && process.virtual_memory >= process.resident);
         assert!(process.open_fds > 0 && process.open_fds <= process.max_fds);

@@ -197,7 +197,7 @@ impl Client {
             signed(self.bucket.get_object(credentials, key)).header("range", &range)
         });
         let response = match response {
-            // The object ends exactly at the offset.
+            // Status 416 (Range Not Satisfiable) means that the object ends at `offset`, so nothing is left to read.
             Err(S3Error::Refused { status: 416, .. }) => return Ok((Vec::new(), None)),
             response => response?,
         };
@@ -264,7 +264,8 @@ impl Client {
             signed(bucket.complete_multipart_upload(credentials, key, upload, etags()))
         });
         match response {
-            // An earlier attempt may have succeeded although its response was lost.
+            // If the upload is gone but the object exists, assume that an earlier attempt completed the upload and its response
+            // was lost.
             Err(error) if error.has_code("NoSuchUpload") && self.get(key, 0).is_ok() => Ok(()),
             response => response.map(drop),
         }

@@ -166,7 +166,7 @@ fn only_the_last_change_to_a_row_in_a_batch_is_written() {
 }
 
 #[test]
-fn empty_submission_returns_the_previous_ticket() {
+fn submitting_no_changes_does_not_advance_the_commit_queue_ticket() {
     let (_, committer) = setup(SyncPolicy::No);
     assert_eq!(committer.submit([], b""), Ok(Ticket(0)));
     committer.submit(put("a", "1"), b"").unwrap();
@@ -228,8 +228,8 @@ fn checkpoint_deletes_only_earlier_clock_log_records() {
     assert_eq!(logged(&*store), expected);
 }
 
-/// A minute at full load produces a million clock log records, and their deletions are queued under the lock that every write
-/// needs.
+/// A minute at full load produces a million clock log records. Deleting them in one batch would stall all writes, because the
+/// deletions are queued under the commit queue's lock.
 #[test]
 fn checkpoint_truncates_a_long_clock_log_in_bounded_batches() {
     let (store, committer) = setup(SyncPolicy::No);
@@ -394,7 +394,7 @@ fn oversized_key_fails_only_its_own_submission() {
 }
 
 #[test]
-fn pending_bytes_trigger_the_queue_limit_and_drop_to_zero_on_commit() {
+fn commit_queue_reports_exceeding_its_byte_limit_until_its_writes_are_committed() {
     let (_, committer) = setup(SyncPolicy::No);
     committer.set_limit(100);
     committer
@@ -447,7 +447,7 @@ fn panic_during_a_write_returns_an_error_to_waiters() {
 }
 
 #[test]
-fn first_waiter_commits_all_queued_submissions() {
+fn first_task_to_wait_for_a_commit_writes_all_queued_changes_in_one_batch() {
     let (store, committer) = setup(SyncPolicy::EverySec);
     committer.let_waiters_lead();
     let first = committer.submit(put("a", "1"), b"").unwrap();
@@ -475,7 +475,7 @@ fn first_waiter_commits_all_queued_submissions() {
 }
 
 #[test]
-fn waiter_leaves_slow_batches_to_the_commit_thread() {
+fn waiting_task_leaves_large_blocking_or_fsynced_commits_to_the_commit_thread() {
     let store = Arc::new(Gated::new(|| {}));
     let committer = Committer::new(store.clone(), SyncPolicy::Always).unwrap();
     committer.let_waiters_lead();
@@ -603,7 +603,7 @@ fn concurrent_tasks_see_their_writes_after_waiting_for_the_commit_thread() {
 }
 
 #[test]
-fn concurrent_tasks_see_their_writes_when_waiters_lead_group_commits() {
+fn concurrent_tasks_see_their_writes_when_they_run_group_commits_themselves() {
     many_tasks(true);
 }
 

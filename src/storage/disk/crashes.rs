@@ -85,7 +85,7 @@ impl Promises {
             Note::Opened(found) if !(self.written..=self.begun).contains(&found) => {
                 return Err(format!("{found} commits after reopening, of {self:?}"));
             }
-            // Opening the store syncs all recovered commits.
+            // Opening the store syncs all recovered commits, so each of them must survive any later crash.
             Note::Opened(found) => {
                 (self.synced, self.written, self.begun) = (found, found, found);
                 self.may_fail = false;

@@ -14,10 +14,11 @@ use crate::storage::segment;
 
 /// The size of queued WAL frames at which the background thread is woken to insert their rows into the memtable.
 const WAKING_BYTES: usize = 128 << 10;
-/// Above this many bytes of queued WAL frames, the writer inserts them into the memtable itself, to bound readers' work.
+/// Above this many bytes of queued WAL frames, the writer inserts them into the memtable itself. This limits the backlog that a
+/// read has to process first.
 const MOST_BYTES: usize = 1 << 20;
 
-/// The frames of the active segment whose rows are not in its memtable yet.
+/// The WAL frames that have been appended, but whose rows are not yet inserted into the memtable.
 #[derive(Default)]
 pub(super) struct Unsorted {
     frames: Mutex<Vec<Bytes>>,
@@ -45,7 +46,8 @@ impl Shared {
 
     /// Inserts any queued rows and returns the memtables, locked for reading.
     pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Layers> {
-        // Frames leave the queue only under the write lock, which is kept until their rows are inserted.
+        // If the queue is empty, a read lock suffices to see every write: a thread that takes WAL frames from the queue holds the
+        // write lock until it has inserted their rows.
         match self.unsorted.bytes.load(Ordering::SeqCst) {
             0 => self.rows.read(),
             _ => RwLockWriteGuard::downgrade(self.sorted_mut()),

@@ -249,7 +249,7 @@ fn pending_flushes_and_memtable_size_stay_bounded_under_writes() {
         segments_waiting: 1,
         ..SMALL
     };
-    // Without a flush thread, one segment stays sealed and the next one fills up.
+    // Open the store without its flush thread, so that writes stall once one WAL segment awaits flushing and the next is full.
     let store = DiskStore::open_without_threads(tmp.path(), options, boot_id()).unwrap();
     let write = || put(&store, Space::Data, vec![0; 4], "a value of some length");
     while store.usage().flushes_pending == 0 || !store.shared.is_full(&store.shared.wal.writer()) {
@@ -454,7 +454,7 @@ fn rows_created_and_deleted_between_flushes_do_not_grow_the_tables() {
 }
 
 #[test]
-fn flushed_segments_are_closed_without_an_explicit_sync() {
+fn file_descriptors_of_flushed_wal_segments_are_closed_without_an_explicit_sync() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();
     (0..6).for_each(|_| put(&store, Space::Data, "k", &"v".repeat(2_000)));

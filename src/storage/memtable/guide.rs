@@ -16,7 +16,7 @@ pub(super) type Number = u64;
 /// The size of an abbreviated key in bytes, and the minimum length of a common key prefix that is worth skipping.
 const BYTES: usize = size_of::<Number>();
 
-/// The common prefix that is skipped when abbreviating a node's keys.
+/// The prefix that all keys of a B+ tree node share. Their abbreviated keys, used for fast comparison, start after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Guide {
     /// The length of the common prefix; 0 if it is too short to be worth skipping.
@@ -38,7 +38,8 @@ impl Guide {
         }
     }
 
-    /// Returns the abbreviation of `key`; `None` if the key lacks the common prefix.
+    /// Returns the eight bytes of `key` after the common prefix, as an integer for fast comparison; `None` if the key lacks that
+    /// prefix.
     pub(crate) fn number(self, key: &[u8]) -> Option<Number> {
         if self.common == 0 {
             return Some(number(key));
@@ -86,7 +87,8 @@ pub(super) trait Neighbours {
         };
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
-        // Abbreviated keys are rarely equal, except where a tree node mixes rows of a large collection with other keys.
+        // Count the entries whose abbreviated key equals `number`. Search only if there are at least two, which is rare unless
+        // the tree node mixes rows of a large collection with other keys.
         let alike = if rest.get(1) == Some(&number) {
             rest.partition_point(|other| *other == number)
         } else {

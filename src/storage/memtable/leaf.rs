@@ -9,8 +9,8 @@ pub(super) const LEAF_ROWS: usize = 32;
 /// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
-/// Rows are stored in insertion order; only their abbreviated keys and indexes are sorted. An insert thus touches five cold cache
-/// lines instead of twenty.
+/// A leaf node of the memtable's tree. Rows stay in insertion order; only their abbreviated keys and indexes are sorted. An
+/// insert thus touches five cold CPU cache lines, instead of twenty if the rows were sorted too.
 #[derive(Debug, Clone)]
 pub(super) struct Leaf {
     len: usize,

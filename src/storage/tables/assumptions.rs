@@ -67,7 +67,8 @@ fn fjall_ingests_more_than_255_runs_but_then_cannot_reopen() {
     ));
 }
 
-/// Because of this fjall behaviour, the `compression` module rewrites the stored policy of old keyspaces.
+/// fjall keeps the compression policy with which a keyspace was created. That is why the `compression` module has to rewrite the
+/// stored policy of old keyspaces.
 #[test]
 fn ingested_tables_use_the_level_1_compression_set_at_keyspace_creation() {
     use CompressionType::{Lz4, None};
@@ -164,7 +165,8 @@ fn drop_range_removes_only_whole_tables_and_always_writes_a_manifest() {
     assert_eq!(tree.len().unwrap(), 10);
 }
 
-/// The deletion of obsolete table files (`forget_lists`) relies on this fjall behaviour.
+/// `forget_lists`, which deletes obsolete table files, relies on fjall keeping a dropped table until all snapshots are closed and
+/// an ingestion has run.
 #[test]
 fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs() {
     let tmp = quick_dir();
@@ -249,7 +251,7 @@ fn fjall_deletes_a_keyspace_without_a_manifest_and_recreates_a_missing_database(
     }
 }
 
-/// `Tables::change` relies on this behaviour: only reopening deletes the files of a failed update.
+/// `Tables::change` relies on fjall deleting the table files of a failed update when the database is reopened, and no earlier.
 #[test]
 fn table_missing_from_the_manifest_is_deleted_on_open() {
     let tmp = quick_dir();

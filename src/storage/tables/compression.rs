@@ -34,7 +34,8 @@ pub(super) fn is_outdated(tree: &Keyspace) -> bool {
 
 /// Atomically replaces the 0.2 compression policy in all keyspaces. The database in `rows` must be closed.
 pub(super) fn update(rows: &Path) -> Result<(), Error> {
-    // Infers the type of a tree's configuration from an accessor, since fjall does not export that type.
+    // Returns the default value of the type that an accessor returns. fjall does not export the tree's configuration type, so it
+    // cannot be named directly.
     fn default_of<T: Default>(_: fn(&AnyTree) -> &T) -> T {
         T::default()
     }

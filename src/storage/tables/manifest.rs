@@ -163,7 +163,8 @@ fn check_contents(table: &Path) -> io::Result<()> {
     check().ok_or_else(mismatch)
 }
 
-/// Rewrites a manifest that has too many runs. A corrupt manifest is left unchanged.
+/// Repairs a manifest that lsm-tree cannot read because one level has more than 255 sorted runs, by spreading the runs over the
+/// levels. A manifest with a wrong checksum is left unchanged.
 fn mend(tree: &Path) -> io::Result<()> {
     let current = fs::read(tree.join(CURRENT))?;
     let Some(number) = take(&mut &current[..]).map(u64::from_le_bytes) else {
@@ -218,14 +219,15 @@ fn tables_section(list: &[u8]) -> Option<Range<usize>> {
     None
 }
 
-/// Parses a manifest's sorted runs. Returns (the number missing from level 0's overflowed one-byte count, all runs).
+/// Parses a manifest's sorted runs. Level 0's run count is stored in one byte and may have overflowed. Returns how many runs that
+/// count omits, and the runs of all levels.
 fn all_runs(section: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     let mut uncounted = (0..=section.len() / TABLE_BYTES).step_by(MOST_RUNS + 1);
     uncounted.find_map(|more| Some((more, read_runs(section, more)?)))
 }
 
-/// Parses the runs of all levels, newest first, assuming that level 0 has `more` runs beyond its stated count. `None` if that
-/// does not match the section's length.
+/// Parses the sorted runs in a manifest's table list, newest first. Level 0's one-byte run count may have overflowed, so the
+/// caller passes a guess, `more`, to add to it. Returns `None` if the runs do not fill `section` exactly.
 fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
     let [levels] = take(&mut section)?;
     let mut runs = Vec::new();
@@ -239,7 +241,8 @@ fn read_runs(mut section: &[u8], mut more: usize) -> Option<Vec<&[u8]>> {
     (usize::from(levels) == LEVELS && section.is_empty()).then_some(runs)
 }
 
-/// Encodes a manifest's table list with `runs` packed into the deepest levels, preserving their order and the encoded length.
+/// Encodes a manifest's table list with `runs` spread over the deepest LSM levels, so that no level's one-byte count of runs
+/// overflows. The order of the runs and the encoded length do not change. Returns `None` if they do not fit.
 fn spread(runs: &[&[u8]]) -> Option<Vec<u8>> {
     let levels = runs.rchunks(MOST_RUNS).rev();
     let mut section = vec![LEVELS as u8];

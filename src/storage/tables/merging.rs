@@ -122,7 +122,8 @@ impl Tables {
             let mut stalled = false;
             for tree in self.trees_of(space) {
                 while !stop() {
-                    // Count the runs before merging: a flush may add one just after the merge has found nothing to do.
+                    // Decide before merging whether a merge is due. Otherwise a sorted run that is flushed just after the merge
+                    // found no work could make compaction appear stalled.
                     let is_due = runs(tree) >= RUNS_BEHIND || is_layered(tree);
                     if !self.change(|| self.merge_once(space, tree, capacity(), is_due))? {
                         stalled |= is_due;
@@ -168,16 +169,18 @@ impl Tables {
         Ok(merged)
     }
 
-    /// Estimates the temporary disk space for the next merge: all level 0 tables, the tables merged with them, and for deeper
-    /// levels either 12 tables of the current size or two of the largest.
+    /// Estimates the temporary disk space that the next compaction needs. This is the sum of all level 0 tables, the tables that
+    /// they are merged with, and an allowance for deeper levels: the larger of 12 times the target table size and twice the
+    /// largest merged table.
     pub(super) fn space_to_merge(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let version = tree.tree.current_version();
         let table = self.table_size(tree, capacity);
         let mut levels = version.iter_levels().enumerate().skip(1);
         let next = levels.find(|(_, level)| !level.is_empty());
         let merged_with = next.map_or(0, |(number, level)| {
-            // Bound the bytes that a level 0 merge rewrites in the next non-empty level. lsm-tree does not merge into a full last
-            // level, and first compacts any other level that is further over its size limit than level 0.
+            // Estimate how many bytes of the next non-empty level a level 0 compaction rewrites. The estimate can be capped
+            // because lsm-tree does not merge into a full last level, and first compacts any other level that exceeds its size
+            // limit by more than level 0 does.
             let is_last = number + 1 == version.level_count();
             let unmerged = if is_last {
                 0
@@ -191,8 +194,8 @@ impl Tables {
         (version.l0().size() + merged_with + below).min(tree.disk_space())
     }
 
-    /// Returns the target table size. A merge takes at most 50 times this size as input, so the target must not be far below the
-    /// largest existing table.
+    /// Returns the target size of the tables that compaction writes. A compaction's input is limited to 50 times this size, so
+    /// the target is raised if the largest existing table could otherwise not be compacted.
     fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let least = largest_merged_table(tree) / 40;
         capacity.part().min(self.table_bytes).max(least)

@@ -52,7 +52,8 @@ struct Cut {
 /// A key range within one tree: (tree index, start, end).
 type Part<'a> = (usize, &'a [u8], &'a [u8]);
 
-/// Returns the name of a keyspace's second LSM tree; `None` for small keyspaces, which have only one.
+/// Returns the name of the second LSM tree that a keyspace uses for copying compaction; `None` for small keyspaces, which have
+/// only one tree.
 pub(super) fn second_name(space: Space) -> Option<&'static str> {
     match space {
         Space::Data => Some("data-2"),
@@ -117,7 +118,8 @@ impl Cuts {
 
     /// Decodes how each keyspace is split between its two LSM trees; `None` if the bytes are invalid.
     fn decode(raw: Bytes) -> Option<Cuts> {
-        // Older data formats store a zero WAL position in this row, and keep all rows in each keyspace's first tree.
+        // In older data formats this metadata row holds a zero WAL position instead. They never split a keyspace, so all rows are
+        // in its first tree.
         if raw[..] == encode_marker(Marker::default()) {
             return Some(Cuts::default());
         }
@@ -161,8 +163,8 @@ impl Tables {
         for space in Space::ALL {
             let cut = &cuts.0[space as usize];
             match second_name(space).filter(|name| self.db.keyspace_exists(name)) {
-                // Drop copies left by an interrupted compaction only if the second tree exists. Otherwise this would drop live
-                // rows.
+                // Drop the copies that an interrupted compaction left in the keyspace's other LSM tree. A keyspace with only one
+                // tree is skipped, since this would drop its live rows.
                 Some(name) => {
                     self.open_second(space, name)?;
                     drop_tables(
@@ -201,7 +203,8 @@ impl Tables {
         !self.cuts.read().0[space as usize].until.is_empty()
     }
 
-    /// Copies the next rows of a keyspace to its other tree. Returns false if there is too little disk space.
+    /// Copies the next batch of a keyspace's live rows from one of its two LSM trees to the other, to reclaim disk space. Returns
+    /// false if there is too little free space for the copy.
     pub(crate) fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
         let _alone = self.writing.lock();
         self.change(|| self.steps.take(|| self.move_some(space, capacity)))
@@ -276,8 +279,8 @@ impl Tables {
         self.change(|| self.forget_lists())
     }
 
-    /// Returns whether obsolete files were kept for readers that have since finished. On a full disk, no later merge would delete
-    /// them.
+    /// Returns whether obsolete table files that were kept for open snapshots can now be deleted. The next merge would normally
+    /// delete them, but on a full disk none may run.
     pub(crate) fn has_files_to_let_go(&self) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
             && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
@@ -294,7 +297,8 @@ impl Tables {
                 .get_version_history_lock()
                 .maintenance(tree.path(), unseen)?;
         }
-        // Skip the `node` keyspace: it was just written to, so it always has an old manifest.
+        // Record whether readers still keep obsolete table versions alive. Skip the `node` keyspace: it was just written to, so
+        // it always has an obsolete version.
         let spaces = Space::ALL.into_iter().filter(|it| *it != Space::Node);
         let is_kept = spaces
             .flat_map(|space| self.trees_of(space))
@@ -305,7 +309,8 @@ impl Tables {
 
     fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
         let tree = self.tree(Space::Node, 0);
-        // Compact the metadata tree here: each call adds a level 0 run, and the merge thread may be busy with another tree.
+        // Each call adds a level 0 run to the metadata LSM tree. Compact that tree here, or the runs could pile up while the
+        // merge thread is busy with another tree.
         if tree.tree.l0_run_count() >= super::merging::RUNS_BEHIND {
             tree.major_compact()?;
         }
@@ -331,7 +336,7 @@ mod tests {
     use crate::base::rng::Rng;
 
     #[test]
-    fn compaction_into_a_second_tree_keeps_rows_across_writes_merges_and_reopening() {
+    fn incremental_compaction_loses_no_rows_despite_interleaved_writes_and_reopening() {
         let tmp = tempfile::tempdir().unwrap();
         let (mut dir, mut tables) = open(tmp.path());
         let mut rng = Rng::new(5);
@@ -504,7 +509,7 @@ mod tests {
         }
 
         #[test]
-        fn range_split_between_two_trees_covers_each_key_exactly_once(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
+        fn range_read_during_compaction_takes_each_key_from_either_the_old_or_the_new_lsm_tree(from: Vec<u8>, to: Vec<u8>, until: Vec<u8>, key: Vec<u8>) {
             let mut cuts = Cuts::default();
             cuts.0[0] = Cut { from: 1, until: until.into() };
             let within = |from: &[u8], to: &[u8]| key[..] >= *from && (to.is_empty() || key[..] < *to);

@@ -26,7 +26,7 @@ pub(super) struct Stale {
     bytes: u64,
     /// Bytes of the rows that were written into tables, before compression.
     written: u64,
-    /// The size of the `written` rows on disk, after compression.
+    /// Bytes of the rows that were written into tables, after compression.
     stored: u64,
 }
 
@@ -65,7 +65,8 @@ impl Stale {
 }
 
 impl Tables {
-    /// Runs `ingestion` for a memtable, and updates the stale byte estimate and the compression ratio.
+    /// Calls `ingestion`, which writes `memtable` to sorted tables. Then updates the estimates of the compression ratio and of
+    /// the bytes that overwritten or deleted rows occupy.
     pub(super) fn count_stale(
         &self,
         space: Space,
@@ -123,12 +124,12 @@ impl Tables {
         }
         let stale = *self.stale[space as usize].lock();
         let bytes = stale.bytes.saturating_add(more);
-        // Tolerate much obsolete data while space is plentiful: merges drop most of it anyway, and reclaiming the rest means
-        // rewriting all live rows.
+        // The more disk space is free, the more obsolete data is allowed before a full compaction. Ordinary compactions drop most
+        // of it anyway, and reclaiming the rest means rewriting all live rows.
         let enough = self.stored(space).min(capacity.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
         if capacity.is_short() {
-            // Ignore the compression ratio, since the stale rows may be the incompressible ones.
+            // Disk space is low, so count stale rows at their uncompressed size: they may compress worse than the average row.
             bytes > enough.max(WORTHLESS / 4)
         } else {
             (bytes as f64 * stale.ratio()) as u64 > enough.max(WORTHLESS)

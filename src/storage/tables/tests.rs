@@ -260,7 +260,7 @@ fn compaction_on_a_nearly_full_disk_waits_for_a_reader_that_pins_old_tables() {
 fn full_compaction_starts_only_with_enough_disk_space_to_finish() {
     let tmp = quick_dir();
     let (_dir, tables) = open(tmp.path());
-    // Write a single table, which can be dropped only after all its rows have been copied.
+    // Put all rows in one table, so that compaction can free no disk space until it has copied all of them.
     flush(&tables, (0..DOCUMENTS).map(|n| (key(n), Some(document(n)))));
     let disk = Disk::with_free(tmp.path(), FREE);
     assert!(tables.usage(disk.capacity()).merge_bytes > FREE);
@@ -292,7 +292,7 @@ fn overwriting_few_compressed_rows_does_not_trigger_a_full_compaction() {
 }
 
 #[test]
-fn flushes_on_a_full_disk_stop_before_the_manifest_overflows_and_resume_later() {
+fn memtable_flushes_stop_at_the_level_0_run_limit_until_compaction_has_disk_space() {
     let tmp = quick_dir();
     let (dir, tables) = open(tmp.path());
     let mut flushes = 0;

@@ -117,7 +117,8 @@ fn rotation_works_with_and_without_a_precreated_segment() {
     rotate(&wal);
     append(&wal, 1..2);
 
-    // The WAL switches to a new segment while the file of a precreated one is still being written.
+    // Simulate a race: the WAL switches to a new segment while a spare segment file is still being created. The late spare must
+    // be discarded.
     let late = wal.reserve_spare().unwrap();
     rotate(&wal);
     wal.create_spare(late).unwrap();
@@ -318,7 +319,7 @@ fn frame_embedded_in_a_value_is_not_replayed() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..1);
-    // A client that has seen another node's write-ahead log puts a whole frame of it into a value.
+    // Store a valid frame of another write-ahead log as a value. Recovery must not mistake it for a frame of this log.
     let frame = fs::read(place.segment(1)).unwrap()[HEADER_BYTES..].to_vec();
     let other = Place::new();
     let wal = other.begin(&Recovered::none());
@@ -331,7 +332,7 @@ fn frame_embedded_in_a_value_is_not_replayed() {
 
 /// After a failed sync the kernel marks the unwritten pages clean, so another sync would not write them.
 #[test]
-fn recovery_rewrites_segments_unless_the_machine_has_rebooted() {
+fn recovery_without_a_reboot_rewrites_wal_segments_in_case_an_earlier_fsync_failed() {
     let place = Place::new();
     let wal = place.begin(&Recovered::none());
     append(&wal, 0..3);

@@ -185,7 +185,7 @@ fn redis_cli_rdb_gets_all_keys_in_standalone_mode_and_one_shard_in_cluster_mode(
 }
 
 #[test]
-fn export_picks_the_oldest_sufficient_rdb_version_or_reports_dropped_data() {
+fn export_defaults_to_the_oldest_lossless_rdb_version_and_reports_what_older_ones_omit() {
     let cluster = Cluster::of(1, &[]);
     let piped = |words| export(cluster.nodes[0].port, Path::new("-"), words);
     let mut wire = cluster.nodes[0].wire();

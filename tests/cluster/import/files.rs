@@ -52,7 +52,7 @@ fn an_import_that_skips_data_fails_without_the_partial_flag() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
+fn an_rdb_import_copies_all_data_although_the_target_node_is_killed_and_restarted() {
     let source = Redis::start(&["--maxmemory-policy", "allkeys-lru"]);
     let mut target = Cluster::of(1, &[]);
     let node = &mut target.nodes[0];

@@ -34,7 +34,7 @@ fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_server_under_load_is_copied_exactly() {
+fn a_server_under_load_is_copied_exactly_by_a_live_import() {
     let source = Redis::start(&[]);
     let (sources, target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
     fill(sources, keys);
@@ -50,7 +50,7 @@ fn a_server_under_load_is_copied_exactly() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
+fn a_cluster_under_load_is_copied_exactly_by_an_import_although_target_nodes_are_killed() {
     let sources = Redis::cluster();
     let (mut target, (keys, rate)) = (three_nodes(), load());
     fill(&sources, keys);
@@ -415,7 +415,7 @@ fn a_source_may_be_named_by_host_and_port() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn the_importer_warns_that_it_counts_as_a_replica_and_reports_an_expired_backlog() {
+fn import_warns_that_wait_counts_it_as_a_replica_and_fails_once_the_backlog_expires() {
     let source = Redis::start(&["--repl-backlog-ttl", "1"]);
     let target = Cluster::of(1, &[]);
     let start = || Importer::start(&source.url(), &target.nodes[0], "");

@@ -130,7 +130,7 @@ fn a_row_under_a_range_tombstone_is_reported_to_peers_as_deleted() {
 }
 
 #[test]
-fn a_row_under_a_range_tombstone_is_merged_as_deleted() {
+fn merging_a_row_hidden_by_the_peers_range_tombstone_deletes_the_local_copy() {
     let (mut me, peer) = one_cleared_at_the_peer();
     let peer = peer.snapshot();
     me.merge_row((0, 0), &peer.rows[&(0, 0)], peer.known(0));

@@ -99,7 +99,7 @@ fn syncs_stay_correct_when_tombstoned_rows_are_purged_lazily() {
 }
 
 #[test]
-fn client_contexts_with_versions_unknown_to_the_replica_lose_no_data() {
+fn writing_with_a_context_whose_versions_the_replica_has_not_seen_loses_no_data() {
     holds("join, contexts", 200, |seed| {
         join(
             seed,
@@ -112,7 +112,7 @@ fn client_contexts_with_versions_unknown_to_the_replica_lose_no_data() {
 }
 
 #[test]
-fn a_stand_in_can_safely_drop_rows_and_clock_together() {
+fn syncs_stay_correct_when_a_stand_in_discards_both_its_rows_and_its_clock() {
     let rules = Rules {
         drops: Drops::RowsAndClock,
         ..RIGHT
@@ -130,7 +130,7 @@ fn a_stand_in_can_safely_drop_rows_and_clock_together() {
 }
 
 #[test]
-fn the_model_fails_if_a_sync_reads_the_clock_late_or_merges_it_early() {
+fn the_model_fails_if_a_sync_reads_the_clock_after_the_rows_or_merges_it_before_them() {
     is_caught("join, clock read after the rows", 20, |seed| {
         join(
             seed,
@@ -152,7 +152,7 @@ fn the_model_fails_if_a_sync_reads_the_clock_late_or_merges_it_early() {
 }
 
 #[test]
-fn the_model_fails_if_handoff_drops_too_little_or_too_much_state() {
+fn the_model_fails_if_dropping_rows_keeps_the_clock_reuses_dots_or_lets_a_sync_continue() {
     is_caught("join, rows go and the clock stays", 20, |seed| {
         join(
             seed,

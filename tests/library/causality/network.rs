@@ -224,7 +224,7 @@ fn roll_back(
 }
 
 #[test]
-fn a_sync_does_not_mark_an_undelivered_write_as_seen() {
+fn a_delayed_write_still_applies_after_a_sync_with_a_peer_that_also_lacks_it() {
     let mut replicas = Replica::some(3);
     let lost = replicas[0].write((0, 0));
     replicas[0].write((0, 1));

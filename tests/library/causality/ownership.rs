@@ -42,7 +42,7 @@ fn acknowledged_writes_reach_a_quorum_of_the_new_owners() {
 }
 
 #[test]
-fn the_model_fails_if_owners_change_without_fencing_or_enough_syncs() {
+fn the_model_fails_if_an_ownership_change_skips_fencing_or_syncs_from_only_one_owner() {
     is_caught("owner change, synced from one", 200, |seed| {
         change(
             seed,

@@ -19,7 +19,7 @@ const FLAWS: [Flaw; 5] = [
 ];
 
 #[test]
-fn a_verified_sync_loses_no_rows_despite_transfer_faults() {
+fn a_sync_that_checks_for_missing_rows_loses_none_despite_transfer_faults() {
     for flaw in FLAWS {
         holds(&format!("{flaw:?}, checked"), 60, |seed| {
             pulled(seed, flaw, true)
@@ -28,7 +28,7 @@ fn a_verified_sync_loses_no_rows_despite_transfer_faults() {
 }
 
 #[test]
-fn an_unverified_sync_loses_rows_under_transfer_faults() {
+fn the_model_fails_if_a_sync_does_not_check_for_rows_lost_in_transfer() {
     for flaw in FLAWS.into_iter().filter(|flaw| *flaw != Flaw::Twice) {
         is_caught(&format!("{flaw:?}, unchecked"), 20, |seed| {
             pulled(seed, flaw, false)

@@ -229,7 +229,7 @@ fn at_most_one_concurrent_set_nx_succeeds() {
 }
 
 #[test]
-fn the_model_fails_if_set_nx_lacks_its_concurrency_safeguards() {
+fn the_model_fails_if_set_nx_skips_conflict_checks_or_counts_being_replaced_as_success() {
     let neither = Conditions {
         terms: false,
         conflicts: false,

@@ -89,7 +89,7 @@ impl RowEditor<'_> {
         if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
             return self.clear_parts(key);
         }
-        // Keep the versions that were written after the client's read.
+        // Delete only the versions that the client had read (`clear`), so that later writes survive.
         self.clear_rows(key, None, clear)
     }
 
@@ -129,7 +129,8 @@ impl RowEditor<'_> {
         Ok(self.known_of(key)?.parts().into())
     }
 
-    /// Returns a key's head row and summaries, without marking the command as dependent on the data that it read.
+    /// Returns a key's head row and the draft's changed collection summaries. Unlike an ordinary read, this does not mark the
+    /// write as conditional (dependent on data that it read).
     pub(in crate::model::draft) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         let at = self.locate(key)?;
         let head = &self.set.rows[at];
@@ -169,8 +170,8 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    /// Subtracts deleted sums from counters that other actors incremented before they learned of the deletion. `seen` lists each
-    /// row with its sums at the time of deletion.
+    /// Keeps only the increments that other actors made to counters concurrently with their deletion, by subtracting the deleted
+    /// totals. `seen` lists each row with its totals at the time of deletion.
     pub(crate) fn take_off(
         &mut self,
         head: &Bytes,
@@ -229,7 +230,8 @@ impl RowEditor<'_> {
         }
     }
 
-    /// Deletes rows one by one. Unless `all` is set, deletes only rows that hold or record other actors' increments.
+    /// Deletes a collection's rows individually. Unless `all` is set, deletes only rows with counter shares that may have unseen
+    /// increments, or with a record of cancelled shares. A range tombstone could not record how much of a share was deleted.
     fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;

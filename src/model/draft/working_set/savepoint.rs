@@ -22,7 +22,8 @@ pub(super) struct Savepoint {
 struct SavedRow {
     at: usize,
     cell: Arc<Cell>,
-    /// The lengths of the row's lists of dots, which only grow.
+    /// The lengths of the row's `made` and `superseded` dot lists at the savepoint. The lists only grow, so their lengths suffice
+    /// for a rollback.
     made: usize,
     superseded: usize,
     more: bool,
@@ -43,7 +44,7 @@ pub struct Became {
 }
 
 impl Became {
-    /// Returns whether the key had expired, and its remains were removed or overwritten.
+    /// Returns whether the command deleted or overwrote a key that had already expired.
     pub(crate) fn has_expired(&self, now: u64) -> bool {
         has_ended(&self.before, now) && !has_ended(&self.after, now)
     }

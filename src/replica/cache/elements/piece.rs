@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The maximum (entries, bytes) in one block of cached rows; a larger block is split.
 const MOST: (usize, usize) = if cfg!(test) { (6, 200) } else { (64, 4096) };
 
-/// A sorted run of cache entries. The first entry's name is the run's lower bound.
+/// The cached rows of one contiguous range of a collection, sorted by name. The range starts at the first entry's name.
 #[derive(Debug, Default)]
 pub(super) struct Piece {
     /// Names and values in insertion order. Replaced entries stay until the buffer is compacted.

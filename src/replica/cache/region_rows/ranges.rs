@@ -97,7 +97,8 @@ impl RegionRows<'_> {
         Ok((self.shown(&head, rows)?, next))
     }
 
-    /// Returns the first or last row with the prefix `kin`, if it is cached.
+    /// Returns the first row whose key starts with `kin`, or the last one if `descends` is set. Returns `None` if that row is not
+    /// cached.
     pub(super) fn cached_end(
         &self,
         kin: &[u8],

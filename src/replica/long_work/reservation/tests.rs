@@ -1,4 +1,5 @@
-//! Tests commands on other keys at each stage of a reservation. The region's lock is free then, so one thread can run both.
+//! Tests that commands on other keys work at each stage of a long command's key reservation. The long command does not hold the
+//! region's lock, so the tests can run the other commands on its thread.
 
 use std::cell::RefCell;
 use std::sync::mpsc::channel;
@@ -228,7 +229,8 @@ fn long_command_that_uses_an_undeclared_key_reserves_all_keys() {
     let replica = new(1, LONG_ROWS);
     let both = |draft: &mut Draft| {
         add(draft, "large", 0..99)?;
-        // Ignoring the error must not commit half of the command.
+        // Accessing the undeclared key `a` fails at first. Even though the command ignores that error, it must be restarted
+        // instead of committing only its first write.
         add(draft, "a", 0..2).or(Ok(()))
     };
     let holds_all = || assert!(replica.long_work().holds_whole(REGION));

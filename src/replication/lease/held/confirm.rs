@@ -1,6 +1,7 @@
 //! Confirms that a coordinator was not deposed, before it answers from its own rows.
 //!
-//! A deposed node that peers cannot reach considers itself authoritative until it sends a write, so local state is no proof.
+//! Local state cannot confirm this: a deposed node that peers cannot reach still considers itself authoritative until it sends a
+//! write.
 
 use super::HeldLeases;
 use crate::base::id::{NodeId, Region, Term};
@@ -22,16 +23,16 @@ impl HeldLeases {
         self.terms.outlived(&asked).await
     }
 
-    /// Returns the regions for which this node's data may be stale. In a sloppy database, confirmation by the reachable owners is
-    /// enough.
+    /// Asks the owners to confirm this node's terms in `held`, and returns the regions that another coordinator may have written
+    /// to. With sloppy quorums, an unconfirmed region is returned only if a later term is known.
     pub(in crate::replication) async fn doubtful(&self, held: &[(Region, Term)]) -> Vec<Region> {
         let mut doubtful = self.unconfirmed(held).await;
         doubtful.retain(|region| self.is_doubtful(*region, held));
         doubtful
     }
 
-    /// Returns whether a region whose term owners did not confirm counts as stale: its quorums are strict, or a later term is
-    /// known.
+    /// Returns whether this node's copy of `region` must be treated as stale, given that the owners did not confirm this node's
+    /// term. It must if the database uses strict quorums, or if a term later than the one in `held` is known.
     pub(in crate::replication) fn is_doubtful(
         &self,
         region: Region,

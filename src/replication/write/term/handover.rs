@@ -1,8 +1,8 @@
 //! Lets the previous coordinator finish its writes before a new term is claimed.
 //!
-//! A claim deposes every write that replicas have not yet applied. Small writes arrive before any later response from their
-//! coordinator. Large writes are fetched separately, so the coordinator is polled until it has none left. This only avoids
-//! `UNKNOWN` replies; correctness does not depend on it.
+//! Once a new term is claimed, replicas report the previous coordinator as deposed, and its writes in flight may end as
+//! `UNKNOWN`. One round trip to that coordinator ensures that its small writes have arrived. Large writes are fetched separately,
+//! so it is polled until it has none left. Correctness does not depend on this wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::peer::{Request, Response, TermRequest};
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
 
 impl HeldTerms {
-    /// Registers a write whose data replicas must fetch.
+    /// Counts a large write as in progress until the returned guard is dropped, so that a new coordinator can wait for the
+    /// replicas to fetch it.
     pub(in crate::replication) fn slow_write(self: &Arc<Self>, partition: Partition) -> SlowWrite {
         self.with(partition, |place| place.slow_writes += 1);
         SlowWrite(self.clone(), partition)
@@ -27,8 +28,8 @@ impl HeldTerms {
 
     /// Returns the partitions in which this node is replicating or may be evaluating a large write, with their latest terms.
     pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
-        // Check for reserved keys before registered writes: a large write registers before it releases its keys, so none is
-        // missed.
+        // Check key reservations before `slow_writes`. A large write increments `slow_writes` before it ends its reservation, so
+        // the opposite order could miss it in both.
         let has_some = |at: &&Partition| {
             self.core.replica.long_work().holds_in(**at)
                 || self.with(**at, |place| place.slow_writes) > Some(0)
@@ -37,8 +38,9 @@ impl HeldTerms {
         partitions.iter().filter(has_some).map(with_term).collect()
     }
 
-    /// Waits for the writes of each live previous coordinator, if its partition is changing owners or has a large operation in
-    /// progress. In other cases a takeover must not wait for a node that may be failing.
+    /// Before a takeover, lets each partition's previous coordinator finish its writes. Waits only if that node is live, and the
+    /// partition is changing owners or has a large operation in progress. Any other takeover suggests that the node is failing,
+    /// so waiting would only delay the failover.
     pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();

@@ -1,8 +1,8 @@
 //! Preserves a term's grants when a granting owner loses its disk or is replaced.
 //!
-//! A grant is a promise to acknowledge no write under an earlier term, and [`strict`](super::super::strict) relies on it to
-//! remove values. So a new or recovering owner first learns the terms that its predecessor granted, and a term claimed during an
-//! ownership change needs grants from both old and new owners.
+//! An owner that grants a term promises to acknowledge no write under an earlier term. [`strict`](super::super::strict) relies on
+//! this promise when it removes sibling values. So a new or recovering owner first learns the terms that were granted in its
+//! place, and a term claimed during an ownership change needs grants from both old and new owners.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +36,8 @@ impl HeldTerms {
 
     /// Fetches from `peers` the terms that this node may have granted before it lost data. Returns whether enough responded.
     ///
-    /// A term that this node granted is known to N − W other owners, so asking any W others finds it. If W = N, terms need grants
-    /// only for storing a fence.
+    /// Each term that this node granted is also known to N − W of the other N − 1 owners, so any W of them include one that knows
+    /// it. If W = N, no response is required: a coordinator then needs grants only to store a fence.
     pub(crate) async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
         let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;

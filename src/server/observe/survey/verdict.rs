@@ -17,8 +17,8 @@ impl Own {
 }
 
 impl Survey {
-    /// Returns the cluster's availability as seen by the nodes that can serve the most keys, choosing the report that tolerates
-    /// the fewest failures. Also returns the number of nodes that can serve fewer keys.
+    /// Returns the cluster's availability, on which the nodes may disagree. Among the nodes that can serve the most keys, uses
+    /// the report that tolerates the fewest further failures. Also returns how many nodes can serve fewer keys.
     pub(crate) fn availability(&self) -> Option<(Availability, usize)> {
         let all = || self.answered().filter_map(|(_, own)| own.availability());
         let keys = |it: &Availability| (it.writable, it.readable);

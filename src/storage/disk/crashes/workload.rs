@@ -42,7 +42,7 @@ const OPTIONS: DiskOptions = DiskOptions {
     table_bytes: 1_000,
     compress: true,
 };
-/// A reported disk size so small that compaction copies only 8 KB at a time.
+/// The disk capacity that the test reports to compaction. The `size` is tiny, so that compaction copies only 8 KB at a time.
 const ROOM: DiskCapacity = DiskCapacity {
     free: 1 << 30,
     size: 512 << 10,
@@ -272,7 +272,8 @@ pub(crate) fn make_format_2(dir: &Path, seed: u64) -> u64 {
 
 /// Runs the workload in the child process.
 pub(super) fn run(plan: &Plan) {
-    // Use up the calls that are exempt from fault injection, so that any later call may fail.
+    // Fault injection skips the first `SPARED_CALLS` opens and writes. Spend them on dummy writes, so that any system call of the
+    // workload can be made to fail.
     (0..SPARED_CALLS).for_each(|_| fs::write("/dev/null", "-").unwrap());
     let mut rng = Rng::new((plan.seed << 8) | plan.process);
     let steps = STEPS.map(|(step, times)| vec![step; times]).concat();

@@ -1,5 +1,5 @@
-//! Seeded workloads under low disk space, which must detect reintroduced bugs of 0.2.0. They need more flushes and data than
-//! `disk/crashes` can record.
+//! Reintroduces storage bugs of version 0.2.0, and checks that seeded workloads under low disk space detect them. These workloads
+//! need more flushes and data than the crash tests in `disk/crashes` can record.
 
 use super::*;
 use crate::storage::tables::moving::second_name;
