@@ -14,11 +14,20 @@ use crate::causality::Dot;
 use crate::node::Node;
 use crate::peer::Leased;
 
-/// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged.
+/// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged. The node
+/// must have applied the write, or hold its intent with the keys locked, so that reads of them wait until it is applied.
 pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
     let lacks = |at: &usize| {
         world.node(*at).is_some_and(|(node, _)| {
-            node.coordinator.leases().hold(region) && !node.replica().clock(region).contains(dot)
+            let is_locked = node.replica().intents().all().iter().any(|intent| {
+                intent
+                    .parts()
+                    .any(|part| (part.region, part.dot) == (region, dot))
+                    && node.coordinator.steps().awaits(intent)
+            });
+            node.coordinator.leases().hold(region)
+                && !node.replica().clock(region).contains(dot)
+                && !is_locked
         })
     };
     match (0..world.len()).find(lacks) {

@@ -689,3 +689,43 @@ fn a_failed_mset_changes_no_key_even_if_one_key_used_a_sloppy_quorum() {
         rig.both_are(2, (&a, &b), "old").await
     });
 }
+
+/// The forwarding node can learn that a write has committed before the coordinator, which still waits for its replicas.
+#[test]
+fn a_lease_holder_delays_reads_of_an_acknowledged_write_that_it_has_not_applied() {
+    check(3, &[], async |rig| {
+        let intercept = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match &request
+        {
+            Request::Step(step) if is_accept(step) => pending().boxed(),
+            Request::Command(_) => timeout(MOMENT / 5, send(&request))
+                .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
+                .boxed(),
+            _ => send(&request),
+        };
+        *rig.world.net.interceptor.lock() = Some(Arc::new(intercept));
+        let holder = rig.world.node(0).unwrap().0;
+        let region = Region {
+            db: Db(0),
+            partition: rig.world.config.partitions.of_key(b"a"),
+        };
+        let before = holder.replica().clock(region);
+        assert_eq!(rig.say(1, "SET {a}2 new").await, Reply::ok());
+        while !holder.coordinator.leases().hold(region) {
+            assert_eq!(rig.say(0, "GET a").await, Reply::bulk("old"));
+            sleep(MOMENT / 100).await;
+        }
+        assert_eq!(
+            holder.replica().clock(region),
+            before,
+            "the write is already applied"
+        );
+        let reads = ["GET {a}2", "EXISTS {a}2 b", "KEYS *2", "DBSIZE"].map(|it| rig.say(0, it));
+        join_all(reads).await
+            == [
+                Reply::bulk("new"),
+                Reply::Int(2),
+                Reply::array([Reply::bulk("{a}2")]),
+                Reply::Int(3),
+            ]
+    });
+}
