@@ -12,7 +12,7 @@ use crate::commands::acl::{Declared, User, is_word};
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
     pub(super) declared: Declared,
-    /// The same users, parsed as if `acl-pubsub-default` were `allchannels`. `None` if that setting is given explicitly.
+    /// The declared users, parsed as if `acl-pubsub-default` were `allchannels`. `None` if that setting is given explicitly.
     pub(super) with_all_channels: Option<Declared>,
 }
 

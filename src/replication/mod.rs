@@ -8,7 +8,7 @@
 //!             └─ elsewhere: forward unchanged
 //! ```
 //!
-//! Time and network access go through [`Env`](crate::env::Env). This module has no sockets, RESP encoding or failure detection;
+//! Time and network access go through [`Env`]. This module has no sockets, RESP encoding or failure detection;
 //! it reads liveness from a [`ClusterView`].
 
 pub(crate) mod access;

@@ -1,7 +1,6 @@
 //! Planted bugs: deliberate defects that test whether the simulator detects errors.
 //!
-//! All bugs are injected at a node's boundary (messages, disk, startup parameters), so the code under test is the unmodified
-//! production code.
+//! All bugs are injected at a node's boundary (messages, disk, startup parameters), so the code under test is unmodified.
 
 use std::sync::Arc;
 use std::time::Duration;

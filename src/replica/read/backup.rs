@@ -1,8 +1,8 @@
 //! Point-in-time copies of regions, for backups.
 //!
 //! A copy holds the region's clock, range tombstone and replicated rows. Restoring it works like anti-entropy with a file as the
-//! peer ([`AntiEntropy::restore_rows`](crate::replica::AntiEntropy::restore_rows), then
-//! [`AntiEntropy::join_copy`](crate::replica::AntiEntropy::join_copy)), so siblings and counters are restored exactly.
+//! peer ([`AntiEntropy::restore_rows`](crate::replica::sync::AntiEntropy::restore_rows), then
+//! [`AntiEntropy::join_copy`](crate::replica::sync::AntiEntropy::join_copy)), so siblings and counters are restored exactly.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! `SWAPDB` in a cluster. It locks all keys as a [flush](super::flush) does, lists them, and swaps them in one step [across
+//! `SWAPDB` in a cluster. It locks all keys as a [flush] does, lists them, and swaps them in one step [across
 //! coordinators](super::across).
 
 use std::collections::BTreeSet;
