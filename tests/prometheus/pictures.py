@@ -39,7 +39,7 @@ def picture(prometheus, board, rows):
     panels, bottom = chosen(board["panels"], rows)
     figure = pyplot.figure(figsize=(24 * UNIT_WIDTH, (bottom + 1.6) * UNIT_HEIGHT), dpi=DPI, facecolor=PAPER)
     height = bottom + 1.6
-    note = "drawn with matplotlib from the series of a real cluster; Grafana shows the same"
+    note = "drawn with matplotlib from the series of a real cluster, not by Grafana"
     figure.text(0.008, 1 - 0.8 / height, board["title"], size=13, weight="bold", color=INK, va="center")
     figure.text(0.992, 1 - 0.8 / height, note, size=8, color=FAINT, va="center", ha="right")
     marks = [point for _, points in prometheus.since_the_start(asked(board["annotations"]["list"][1]["target"]["expr"])) for point in begins(points)]

@@ -356,6 +356,16 @@ def grow(cluster, prometheus):
     cluster.wait_until_spread()
 
 
+def evict(run):
+    """Sets a data limit below the stored size, and waits until Prometheus has seen evictions."""
+    for node in run.cluster.nodes:
+        node.wire().pipeline([("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "max-data", "2mb")])
+    expr = asked(dict(expressions())["clients / Evicted / {{instance}}"])
+    deadline = time.monotonic() + PATIENCE
+    while not run.prometheus.since_the_start(f"({expr}) > 0") and time.monotonic() < deadline:
+        time.sleep(1)
+
+
 def check(run, options):
     page = subprocess.run(["curl", "-sf", f"http://{run.one.admin}/metrics"], capture_output=True, text=True).stdout
     promtool(run.tally, "metrics are named as they should be", "check", "metrics", text=page)
@@ -372,6 +382,7 @@ def check(run, options):
     run.expect_quiet()
     check_links(run.prometheus, run.tally)
     if not options.faults:
+        evict(run)
         check_expressions(run.prometheus, run.tally)
     if options.pictures:
         import pictures
