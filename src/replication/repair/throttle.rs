@@ -289,8 +289,8 @@ impl Controller {
         self.rules = rules;
     }
 
-    /// Ends an interval, given its client latencies (`seen`), the bytes that background work `used`, and whether any were
-    /// `wanted`.
+    /// Adjusts the rate of background work after an interval. `seen` holds its client latencies, `used` the bytes of background
+    /// work, and `wanted` whether such work asked to run.
     pub(crate) fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
         let fresh = self.sample(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);

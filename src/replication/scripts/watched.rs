@@ -23,7 +23,7 @@ const KEPT: usize = 10_000;
 /// For this long after the most recent `WATCH`, a write that leaves a watched key unchanged does not count as modifying it.
 const LATELY_MS: u64 = 60_000;
 
-/// Corrections to the digests of watched keys, for writes that changed nothing.
+/// Lets `WATCH` ignore a write that changed no value, by cancelling its effect on the digest that `EXEC` compares.
 pub(in crate::replication) struct Watched {
     /// Until this Unix time in milliseconds, a write that leaves a watched key's value unchanged does not count as a change. Each
     /// `WATCH` extends the time.
