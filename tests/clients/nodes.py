@@ -16,7 +16,8 @@ PATIENCE = 60
 STRICT = 9
 DEFAULTS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "common", "defaults.conf")
 # Connections go out from ports above these, and may hold that of a node that is away for a moment.
-LOWEST, HIGHEST = 8000, 12767
+# The Rust tests, which may run at the same time, use other ranges: see tests/common/ports.rs.
+LOWEST, HIGHEST = 8000, 10000
 
 
 def free_base(count):
@@ -78,7 +79,11 @@ class Node:
                 [*self.command, "--exit-with-stdin", "yes"],
                 stdin=subprocess.PIPE, stdout=log, stderr=log, env=clean_environment(),
             )
-        await_answer(self.port, lambda: self.process.poll() is None, self.host)
+        try:
+            await_answer(self.port, lambda: self.process.poll() is None, self.host)
+        except RuntimeError as error:
+            with open(self.log, errors="replace") as log:
+                raise RuntimeError(f"{error} (exit code {self.process.poll()}):\n{''.join(log.readlines()[-20:])}") from None
 
     def kill(self):
         self.process.kill()

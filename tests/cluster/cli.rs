@@ -241,7 +241,7 @@ impl Drop for Background {
 #[test]
 fn daemonize_returns_once_the_node_serves_or_reports_the_startup_error() {
     let dir = tempfile::tempdir().unwrap();
-    let port = local::free_ports(2_000);
+    let port = crate::ports::free_base(3);
     let _sentinel = std::net::TcpListener::bind(("127.0.0.1", port + 20_000));
     let settings = |name: &str| {
         let dir = dir.path().join(name);
@@ -385,19 +385,8 @@ mod local {
         std::process::exit(0);
     }
 
-    /// Returns the first of three consecutive free ports whose peer ports are free too. Each test passes a different offset as
-    /// `place`.
-    pub fn free_ports(place: u16) -> u16 {
-        let first = 10_000 + u16::try_from(std::process::id() % 5_000).unwrap() + place;
-        let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        let ports = (first..20_000)
-            .step_by(7)
-            .find(|start| (0..3).all(|i| free(start + i) && free(start + i + 10_000)));
-        ports.expect("no free ports")
-    }
-
     fn plan(nodes: u16, words: &[&str]) -> (Plan, u16) {
-        let port = free_ports(nodes * 100);
+        let port = crate::ports::free_base(3);
         let port_text = port.to_string();
         let common = [
             "--port",
@@ -543,8 +532,8 @@ mod real_local {
     }
 
     impl Local {
-        fn start(dir: &Path, place: u16) -> Local {
-            let port = super::local::free_ports(place);
+        fn start(dir: &Path) -> Local {
+            let port = crate::ports::free_base(3);
             let said = tempfile::NamedTempFile::new().unwrap();
             let mut command = crate::process::program();
             command
@@ -647,7 +636,7 @@ mod real_local {
     #[test]
     fn a_local_cluster_survives_a_killed_node_and_stops_on_ctrl_c() {
         let dir = tempfile::tempdir().unwrap();
-        let mut local = Local::start(dir.path(), 1_000);
+        let mut local = Local::start(dir.path());
         local.until("3 nodes are ready");
         for node in 1..=3 {
             local.until(&format!("node-{node} | "));
@@ -719,13 +708,13 @@ mod real_local {
     #[test]
     fn local_nodes_shut_down_when_their_parent_process_is_killed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut local = Local::start(dir.path(), 2_000);
+        let mut local = Local::start(dir.path());
         local.until("3 nodes are ready");
         local.child.kill().unwrap();
         local.child.wait().unwrap();
         local.until_silent();
         // The data directories are unlocked and can be opened again.
-        let mut again = Local::start(dir.path(), 3_000);
+        let mut again = Local::start(dir.path());
         again.until("3 nodes are ready");
         let pid = again.child.id().to_string();
         again.signal(&pid, "TERM");

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use redis::{
@@ -72,7 +70,7 @@ impl Nodes {
     /// Adds a node, and waits until it owns its partitions.
     fn join(&self) -> Nodes {
         let peer = format!("127.0.0.1:{}", self.ports[0] + 10_000);
-        let mode = free_ports(1).to_string();
+        let mode = free_base(1).to_string();
         let words = [
             "--join",
             &peer,
@@ -135,8 +133,8 @@ impl Nodes {
     }
 
     fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
-        let base = free_ports(count);
-        let modes = free_ports(count);
+        let base = free_base(count);
+        let modes = free_base(count);
         let dir = tempfile::tempdir().unwrap();
         let mut command = super::process::program();
         if count > 1 {
@@ -255,25 +253,6 @@ fn client(port: u16, protocol: ProtocolVersion, user: &str) -> Client {
         ""
     };
     Client::open(format!("redis://{user}127.0.0.1:{port}/{version}")).unwrap()
-}
-
-/// Reserves `count` consecutive client ports and their peer ports, below the ephemeral range. Returns the first.
-fn free_ports(count: u16) -> u16 {
-    static NEXT: Mutex<u16> = Mutex::new(0);
-    let mut next = NEXT.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    loop {
-        let first = 10_000 + (std::process::id() % 1_000) as u16 * 12;
-        let base = if (first..22_000).contains(&*next) {
-            *next
-        } else {
-            first
-        };
-        *next = base + count;
-        let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        if (base..base + count).all(|port| is_free(port) && is_free(port + 10_000)) {
-            return base;
-        }
-    }
 }
 
 /// Flushes the database, then checks a range of common commands.

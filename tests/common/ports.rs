@@ -1,28 +1,30 @@
 //! Ports for the servers of tests.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
-use std::sync::Mutex;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Ports already allocated by this process.
-static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+/// A port must stay free while its node restarts. These ports, and their peer ports 10,000 higher, therefore avoid the ephemeral
+/// range and the ports of `tests/clients/nodes.py`.
+const PORTS: Range<u16> = 10_000..18_000;
 
-/// Returns unused ports below the ephemeral range, so that they stay free while a node restarts.
-pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
-    let mut given = GIVEN
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    let mut held = Vec::new();
-    let mut next = 10_000 + (std::process::id() % 1_800) as u16 * 12;
-    while held.len() < COUNT {
-        next = if next >= 32_000 { 10_000 } else { next + 1 };
-        if !given.contains(&next)
-            && let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, next))
+/// Returns the first of `count` consecutive free ports whose peer ports are free too.
+pub fn free_base(count: u16) -> u16 {
+    static GIVEN: AtomicU32 = AtomicU32::new(0);
+    let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    loop {
+        // Test programs that run at the same time have similar process ids, so spread their first ports.
+        let next =
+            std::process::id() % 8_000 * 3_057 + GIVEN.fetch_add(count.into(), Ordering::Relaxed);
+        let base = PORTS.start + (next % PORTS.len() as u32) as u16;
+        if (base..base + count)
+            .all(|port| PORTS.contains(&port) && is_free(port) && is_free(port + 10_000))
         {
-            held.push((next, listener));
+            return base;
         }
     }
-    let ports: Vec<u16> = held.iter().map(|(port, _)| *port).collect();
-    given.extend(&ports);
-    ports.try_into().unwrap()
+}
+
+pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
+    std::array::from_fn(|_| free_base(1))
 }
