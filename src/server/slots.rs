@@ -3,9 +3,9 @@
 //! wait for that node. Other clients, and other changes, rely on a `MOVED` for the next command
 //! ([`super::connection`]).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::clients::Clients;
 use super::observe::facts;
 use super::observe::system::now_ms;
+use crate::base::timeouts::server::STABLE_SLOTS_TIMEOUT;
 use crate::commands::Session;
 use crate::commands::core::facts::ClusterFacts;
 use crate::commands::core::session::{ClientMode, Notices};
@@ -35,6 +36,8 @@ pub(super) struct Slots {
     clients: Arc<Clients>,
     /// Recent assignments of slots to nodes, the current one last.
     recent: Mutex<VecDeque<Arc<ClusterFacts>>>,
+    /// When the number of nodes that serve slots last increased.
+    grew_at: Mutex<Option<Instant>>,
 }
 
 impl Slots {
@@ -43,6 +46,7 @@ impl Slots {
             current: current.clone(),
             clients: clients.clone(),
             recent: Mutex::default(),
+            grew_at: Mutex::default(),
         }
     }
 
@@ -55,11 +59,28 @@ impl Slots {
         {
             return false;
         }
-        kept.push_back(Arc::new(facts::cluster(node)));
+        let current = Arc::new(facts::cluster(node));
+        let serving =
+            |facts: &ClusterFacts| BTreeSet::from_iter(facts.slots.iter().map(|it| it.2)).len();
+        if kept
+            .back()
+            .is_some_and(|before| serving(before) < serving(&current))
+        {
+            *self.grew_at.lock() = Some(Instant::now());
+        }
+        kept.push_back(current);
         if kept.len() > KEPT {
             kept.pop_front();
         }
         true
+    }
+
+    /// Returns whether a node began to serve slots so recently that other nodes may not list it yet.
+    pub(super) fn has_just_grown(&self, node: &Node) -> bool {
+        self.note(node);
+        self.grew_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < STABLE_SLOTS_TIMEOUT)
     }
 
     /// The slot map with this `hash`, and the current one.

@@ -101,12 +101,17 @@ impl Connection {
             self.encode(&notice);
             return None;
         }
-        if !self.slot_refresh.is_due(view.slots.hash, now) {
+        let all_live = view.nodes.values().all(|standing| standing.live);
+        // The client may reload the map from any node. If that node's map still lacked the new node, the client would keep it
+        // for good: redis-py replaces its connections when it reloads, and new connections get no `MOVED`.
+        if all_live && self.server.slots.has_just_grown(node)
+            || !self.slot_refresh.is_due(view.slots.hash, now)
+        {
             return None;
         }
         let is_enough =
             self.slot_refresh.note(view.slots.hash, now) || self.session.notices != Notices::Off;
-        let all_live = view.nodes.values().all(|standing| standing.live);
+
         self.session.slots_seen = (is_enough || all_live).then_some(view.slots.hash);
         self.session.slots_noticed_ms = None;
         let partition = view.ring.partitions().of_slot(slot);
