@@ -13,6 +13,7 @@ mod compression;
 pub(super) mod manifest;
 mod merging;
 mod moving;
+mod skipping;
 mod stale;
 #[cfg(test)]
 pub(super) mod tests;
@@ -65,6 +66,8 @@ pub(super) struct Tables {
     /// Set while tables that were merged or dropped are kept for a reader.
     kept_for_readers: AtomicBool,
     stale: [Mutex<Stale>; Space::ALL.len()],
+    /// The CPU time that reads have spent skipping tombstones since [`Space::Data`] was last rewritten.
+    skipped_micros: Arc<AtomicU64>,
     /// The target table size when disk space is plentiful.
     table_bytes: u64,
     compress: bool,
@@ -191,7 +194,13 @@ impl Tables {
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        moment.rows([0, 1].map(|tree| self.tree(space, tree)), space, from, to)
+        let rows = moment.rows([0, 1].map(|tree| self.tree(space, tree)), space, from, to);
+        let micros = if space == Space::Data {
+            self.skipped_micros.clone()
+        } else {
+            Arc::default()
+        };
+        skipping::SkipTimer::new(rows, micros)
     }
 
     /// Takes a snapshot of one keyspace.
@@ -408,6 +417,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         stalled: Default::default(),
         kept_for_readers: AtomicBool::default(),
         stale: Default::default(),
+        skipped_micros: Arc::default(),
         table_bytes: options.table_bytes,
         steps: Steps::default(),
         damage: dir.damage().clone(),

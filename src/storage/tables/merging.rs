@@ -80,7 +80,9 @@ impl Tables {
     ) -> Result<(), String> {
         let mut let_go = self.merge(capacity, stop)?;
         for space in Space::ALL {
-            let is_due = self.is_stalled(space) || self.is_stale(space, 0, capacity(), busy());
+            let is_due = self.is_stalled(space)
+                || self.is_stale(space, 0, capacity(), busy())
+                || self.tombstones_slow_reads(space);
             let mut goes_on =
                 self.is_moving(space) || is_due && self.has_space_to_move(space, capacity());
             while goes_on && !stop() {

@@ -2,6 +2,8 @@
 //!
 //! Only a row's uncompressed size is known, so each keyspace also tracks its compression ratio.
 
+use std::sync::atomic::Ordering;
+
 use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
@@ -16,6 +18,10 @@ const WORTHLESS: u64 = 1 << 20;
 const SAMPLES: usize = 64;
 /// The sampling rate for large memtables: one in this many rows.
 const SAMPLE_EVERY: usize = 16;
+/// The approximate number of bytes that compaction rewrites in a microsecond of CPU time.
+const REWRITTEN_PER_MICRO: u64 = 16;
+/// Fewer tombstones than this do not slow a read enough to justify a compaction.
+const MANY_TOMBSTONES: u64 = 4096;
 /// The target size of a table block before compression.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
@@ -134,6 +140,31 @@ impl Tables {
         } else {
             (bytes as f64 * stale.ratio()) as u64 > enough.max(WORTHLESS)
         }
+    }
+
+    /// Returns whether reads have lost as much CPU time to tombstones as a rewrite of the keyspace would take. Waiting that long
+    /// keeps the total cost within twice the minimum, however many such reads follow.
+    pub(super) fn tombstones_slow_reads(&self, space: Space) -> bool {
+        if space != Space::Data {
+            return false;
+        }
+        if self.is_moving(space) || self.tombstones(space) < MANY_TOMBSTONES {
+            self.skipped_micros.store(0, Ordering::Relaxed);
+            return false;
+        }
+        let uncompressed = self.stored(space) as f64 / self.stale[space as usize].lock().ratio();
+        let cost = uncompressed as u64 / REWRITTEN_PER_MICRO;
+        self.skipped_micros
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |lost| {
+                (lost > cost).then_some(0)
+            })
+            .is_ok()
+    }
+
+    pub(super) fn tombstones(&self, space: Space) -> u64 {
+        self.trees_of(space)
+            .map(|tree| tree.tree.tombstone_count())
+            .sum()
     }
 
     /// Returns the estimated fraction of live data in a keyspace's tables.

@@ -391,3 +391,30 @@ fn missing_manifest_fails_the_open_without_deleting_tables() {
         assert_eq!(all(&open(tmp.path()).1).len(), 1);
     }
 }
+
+#[test]
+fn tombstones_that_take_little_space_are_compacted_once_reads_keep_meeting_them() {
+    let dir = quick_dir();
+    let (_dir, tables) = open(dir.path());
+    let flush = |rows: Changes| tables.ingest(&memtable(&rows), Marker::default()).unwrap();
+    let capacity = || DiskCapacity {
+        free: LITTLE.size,
+        ..LITTLE
+    };
+    let tombstones_after_tidying = || {
+        tables.tidy(&capacity, &|| false, &|| false).unwrap();
+        tables.tombstones(Space::Data)
+    };
+    flush((1..30_000).map(|at| (key(at), Some(vec![1]))).collect());
+    flush((1..=20_000).map(|at| (key(at), None)).collect());
+    assert_eq!(tombstones_after_tidying(), 20_000);
+    let is_clean_after_read = |_| {
+        let first = tables
+            .rows(&tables.snapshot(), Space::Data, b"", b"")
+            .next();
+        assert_eq!(first.unwrap().unwrap().0, key(20_001));
+        tombstones_after_tidying() == 0
+    };
+    assert!((0..1_000).any(is_clean_after_read));
+    assert_eq!(all(&tables).len(), 9_999);
+}

@@ -1,0 +1,65 @@
+//! Measures the time that range reads spend skipping tombstones, so that compaction can remove the tombstones that reads meet.
+//!
+//! fjall skips them inside its iterator and does not count them, so the sign is a single row that takes much CPU time to reach.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+
+/// Reaching the next row takes less time than this unless several hundred tombstones come before it.
+const SLOW: Duration = Duration::from_micros(250);
+
+/// An iterator over rows that adds the CPU time of its slow calls, in microseconds, to a counter.
+pub(super) struct SkipTimer<I> {
+    rows: I,
+    micros: Arc<AtomicU64>,
+    /// The thread's CPU time when the iterator was created or last found slow.
+    cpu: Duration,
+}
+
+impl<I> SkipTimer<I> {
+    pub(super) fn new(rows: I, micros: Arc<AtomicU64>) -> Self {
+        SkipTimer {
+            rows,
+            micros,
+            cpu: cpu_time(),
+        }
+    }
+
+    fn time<T>(&mut self, advance: impl FnOnce(&mut I) -> T) -> T {
+        let began = Instant::now();
+        let (row, took) = (advance(&mut self.rows), began.elapsed());
+        if took >= SLOW {
+            // Ignore waits for the disk. Reading the CPU clock is a system call, which is too costly for every row.
+            let before = std::mem::replace(&mut self.cpu, cpu_time());
+            let busy = took.min(self.cpu.saturating_sub(before));
+            if busy >= SLOW {
+                self.micros
+                    .fetch_add(busy.as_micros() as u64, Ordering::Relaxed);
+            }
+        }
+        row
+    }
+}
+
+impl<I: Iterator> Iterator for SkipTimer<I> {
+    type Item = I::Item;
+
+    fn next(&mut self) -> Option<I::Item> {
+        self.time(I::next)
+    }
+}
+
+impl<I: DoubleEndedIterator> DoubleEndedIterator for SkipTimer<I> {
+    fn next_back(&mut self) -> Option<I::Item> {
+        self.time(I::next_back)
+    }
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
+}
