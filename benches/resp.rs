@@ -145,7 +145,7 @@ const KEYS: [&str; 3] = [
 
 #[divan::bench(args = KEYS)]
 fn slot(key: &str) -> Slot {
-    Slot::of(black_box(key).as_bytes())
+    Slot::for_routing(black_box(key).as_bytes())
 }
 
 #[divan::bench(args = KEYS)]

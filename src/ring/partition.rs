@@ -36,7 +36,7 @@ impl Partitions {
     }
 
     pub fn of_key(self, key: &[u8]) -> Partition {
-        self.of_slot(Slot::of(key))
+        self.of_slot(Slot::for_routing(key))
     }
 
     /// Returns the slots of `partition`; empty if there is no such partition.

@@ -5,6 +5,7 @@
 //! clients that parse cursors as signed integers.
 
 use memchr::memchr;
+use redis_protocol::redis_keyslot;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How many slots there are, as in Redis Cluster.
@@ -21,6 +22,12 @@ pub struct Slot(u16);
 
 impl Slot {
     pub fn of(key: &[u8]) -> Slot {
+        Slot(redis_keyslot(key))
+    }
+
+    /// Returns the same as [`Slot::of`] in 28 ns instead of 82 (`benches/resp.rs`). Every command locates its key on the ring
+    /// several times.
+    pub fn for_routing(key: &[u8]) -> Slot {
         Slot(crc16(hashtag(key)) % SLOTS)
     }
 
@@ -44,7 +51,7 @@ impl Token {
     /// Returns the token of `key`. Keys of one hashtag share the slot, not the hash.
     pub fn of(key: &[u8]) -> Token {
         let hash = xxh3_64(key) >> (u64::BITS - HASH_BITS);
-        Token(Token::first_of(Slot::of(key)).0 | hash)
+        Token(Token::first_of(Slot::for_routing(key)).0 | hash)
     }
 
     /// Returns the lowest token of `slot`.
@@ -99,8 +106,6 @@ pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
 }
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
-///
-/// `redis_keyslot` of redis-protocol takes one byte at a time and about three times as long; `benches/resp.rs` compares them.
 fn crc16(bytes: &[u8]) -> u16 {
     // Process four bytes per iteration: each iteration depends on the previous one, and a command computes its slot several
     // times.
@@ -160,10 +165,9 @@ const fn crc16_table() -> [u16; 256] {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use redis_protocol::redis_keyslot;
 
     fn slot(key: &str) -> u16 {
-        Slot::of(key.as_bytes()).number()
+        Slot::for_routing(key.as_bytes()).number()
     }
 
     #[test]
@@ -212,7 +216,7 @@ mod tests {
         #[test]
         fn slots_agree_with_another_implementation(key in "[a-c{}]{0,12}", raw: Vec<u8>) {
             prop_assert_eq!(slot(&key), redis_keyslot(key.as_bytes()));
-            prop_assert_eq!(Slot::of(&raw).number(), redis_keyslot(&raw));
+            prop_assert_eq!(Slot::for_routing(&raw).number(), redis_keyslot(&raw));
         }
 
         #[test]
