@@ -244,6 +244,7 @@ use families;
 
 counts! {
     FORWARDS = "redynamo_forwards_total", "Commands forwarded to their coordinator.";
+    FORWARDED_BATCHES = "redynamo_forwarded_batches_total", "Batches of pipelined commands forwarded to their coordinator as one request.";
     SECOND_HOPS = "redynamo_second_hops_total", "Commands forwarded a second time because the first node had outdated routing information.";
     SLOT_REFRESHES = "redynamo_nudges_total", "MOVED replies sent to make cluster clients refresh their slot map.";
     TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections refused because the TLS handshake failed or only one side used TLS.";

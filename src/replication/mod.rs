@@ -30,6 +30,7 @@ mod lost_copies;
 pub(crate) mod migrate;
 pub(crate) mod multi_key;
 pub(crate) mod peer_latency;
+pub(crate) mod pipeline;
 pub mod pubsub;
 mod questions;
 pub(crate) mod quorum;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::scripts::{script, transaction};
 use super::shared::Onwards;
 use super::step::locks::{Guard, Mode};
 use super::step::{entry, leftovers, resend};
@@ -137,6 +138,17 @@ impl Coordinator {
         }
         if task.needs_preparing(&self.replica) {
             return super::large::start_prepared(self, region, task);
+        }
+        if transaction::is_batch(task.spec) {
+            // Blocked clients must be served after each write of a pipeline, which a single step cannot do.
+            if task.spec.flags.has(Flags::WRITE) && self.waiters.is_awaited(&task) {
+                return script::needs_more(task);
+            }
+            let now = self.env.now_ms();
+            for (db, call) in transaction::calls_of(&task) {
+                self.note_use(db, &call, now);
+            }
+            return self.start_here(&view, region, task);
         }
         if !task.spec.no_touch {
             let (now, writes) = (self.env.now_ms(), task.spec.flags.has(Flags::WRITE));
@@ -374,7 +386,8 @@ impl Coordinator {
     pub(super) fn lies_in(&self, region: Region, task: &Task) -> bool {
         matches!(task.spec.run, Handler::Read(_) | Handler::Write(_))
             && matches!(self.regions_of(task), Regions::One(own) if own == region)
-            && super::scripts::transaction::calls_of(task)
+            && !transaction::is_batch(task.spec)
+            && transaction::calls_of(task)
                 .iter()
                 .all(|(_, call)| !call.reads_undeclared_keys())
     }

@@ -55,9 +55,11 @@ use crate::memory::NO_MEMORY;
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::blocking::waiting::is_nothing;
+use crate::replication::pipeline::Pipeline;
 use crate::replication::trace::Trace;
 use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
+use crate::ring::Token;
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
@@ -119,6 +121,7 @@ struct Connection {
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Hashes of the keys of the commands whose replies are pending.
     touched: SmallVec<[u64; 8]>,
+    pipeline: Pipeline,
     wrote: ConnectionWrites,
     /// Whether the node had no peers when the last command began.
     is_alone: bool,
@@ -161,6 +164,7 @@ impl Server {
             turn: PipelineTurn::new(),
             waiting: FuturesOrdered::new(),
             touched: SmallVec::new(),
+            pipeline: Pipeline::default(),
             wrote: ConnectionWrites::default(),
             is_alone: false,
             queue: Vec::new(),
@@ -385,7 +389,10 @@ impl Connection {
             self.take_answer(moved.into(), None, Running::unwatched(None, *began), began);
             return None;
         }
-        let has_turn = self.waiting.is_empty() || self.may_overlap(spec, &args);
+        let batch_key = self.batch_key(spec, &args);
+        let has_turn = self.waiting.is_empty()
+            || batch_key.is_some_and(|key| self.pipeline.continues(key))
+            || self.may_overlap(spec, &args);
         if !has_turn
             || self.server.pause.active().is_some()
             || node.replica().is_behind()
@@ -393,7 +400,15 @@ impl Connection {
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
         }
-        self.start_one(node, called, args, began)
+        self.start_one(node, called, args, batch_key, began)
+    }
+
+    /// Returns the token of a request's key if the request is part of a pipeline and may be forwarded in a batch.
+    #[inline]
+    fn batch_key(&self, spec: Option<&'static Spec>, args: &Arguments) -> Option<Token> {
+        let is_pipelined = self.pipeline.is_open() || !self.is_alone && !self.requests.is_empty();
+        let spec = spec.filter(|_| is_pipelined && self.session.tracking.is_none())?;
+        Pipeline::key_of(&Call { spec, args })
     }
 
     /// Waits for conflicting requests, pauses and backpressure, then starts the request.
@@ -419,7 +434,8 @@ impl Connection {
             return self.refuse(full, began);
         }
         node.replica().keep_up().await;
-        if let Some(rest) = self.start_one(node, called, args, began) {
+        let batch_key = self.batch_key(spec, &args);
+        if let Some(rest) = self.start_one(node, called, args, batch_key, began) {
             rest.await;
         }
     }
@@ -429,6 +445,7 @@ impl Connection {
         node: &Arc<Node>,
         called: Called,
         args: Arguments,
+        batch_key: Option<Token>,
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
@@ -447,9 +464,19 @@ impl Connection {
         let exported = self.server.spans.draw();
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
-        let start = || {
-            self.server
-                .start(node, &mut self.session, called, args, &self.wrote)
+        let start = || match spec.zip(batch_key) {
+            Some(command) => self.server.start_pipelined(
+                node,
+                &mut self.session,
+                command,
+                args,
+                &mut self.pipeline,
+            ),
+            None => {
+                self.pipeline.close();
+                self.server
+                    .start(node, &mut self.session, called, args, &self.wrote)
+            }
         };
         let (started, ran) = match &trace {
             Some((trace, _)) => trace.around(start),
@@ -599,6 +626,7 @@ impl Connection {
     }
 
     async fn drain(&mut self) {
+        self.pipeline.close();
         while let Some((finished, running)) = self.waiting.next().await {
             self.complete(finished, running, Instant::now());
         }

@@ -20,9 +20,11 @@ use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find}
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::multi_key::scan::ScanScope;
+use crate::replication::pipeline::Pipeline;
 use crate::replication::trace::{Trace, shown};
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
+use crate::ring::Token;
 
 /// Keys that a command touches, as hashes: two commands with one in common must not overtake each other.
 pub(crate) type TouchedKeys = SmallVec<[u64; 2]>;
@@ -82,6 +84,26 @@ impl Server {
             self.start_admitted(node, session, spec, args, session.quorum, wrote),
             Some(spec),
         )
+    }
+
+    /// Checks permissions, and starts a pipelined command that may be forwarded in a batch. Returns the same as [`Server::start`].
+    pub(super) fn start_pipelined(
+        &self,
+        node: &Node,
+        session: &mut Session,
+        (spec, key): (&'static Spec, Token),
+        args: Arguments,
+        pipeline: &mut Pipeline,
+    ) -> (Started, Option<&'static Spec>) {
+        if let Err(error) = self.admits(session, &Call { spec, args: &args }, session.db) {
+            self.stats.rejected(spec);
+            return (done(error.into_reply()), None);
+        }
+        let task = Task {
+            is_followed: session.is_followed,
+            ..Task::new(spec, args, session.db, session.quorum)
+        };
+        (pipeline.start(&node.coordinator, key, task), Some(spec))
     }
 
     pub(super) fn start_admitted(

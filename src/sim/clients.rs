@@ -25,8 +25,10 @@ use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{self, Call};
 use crate::env::Env;
 use crate::replication::blocking::waiting;
+use crate::replication::pipeline::Pipeline;
 use crate::replication::{Coordinator, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
+use crate::ring::Token;
 
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -300,7 +302,12 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
 /// Pipelines two writes to one key, as a client connection does.
 async fn pipeline(coordinator: &Arc<Coordinator>, mut first: Task, second: Task) -> [Finished; 2] {
     first.is_followed = true;
-    let first = match coordinator.start(first) {
+    let (mut pipeline, key) = (Pipeline::default(), Token::of(&first.args[1]));
+    let first = match pipeline.start(coordinator, key, first) {
+        Started::Later(first) if pipeline.continues(key) => {
+            let second = pipeline.start(coordinator, key, second);
+            return join(first, coordinator.finish(second)).await.into();
+        }
         Started::Replicating(first) => return join(first, coordinator.run(second)).await.into(),
         Started::Done(finished) => finished,
         Started::Committed(finished, ticket) => coordinator.committed(finished, ticket).await,

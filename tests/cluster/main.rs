@@ -42,6 +42,7 @@ mod one_redis;
 mod one_step;
 mod operate;
 mod order;
+mod pipelines;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/place.rs"]
 mod place;

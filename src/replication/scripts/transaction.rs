@@ -37,7 +37,7 @@ use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// Internal commands, which clients cannot call.
-pub(in crate::replication) static INTERNAL: [Spec; 2] = [
+pub(in crate::replication) static INTERNAL: [Spec; 4] = [
     Spec::new(
         ".EXEC",
         "watched [key seen ...] [count arg ...]",
@@ -50,16 +50,44 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
     Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
         .arity(2)
         .keys(Keys::FIRST),
+    Spec::new(
+        ".BATCH",
+        "watched [count arg ...]",
+        Group::Transactions,
+        Handler::Write(exec),
+    )
+    .arity(-2)
+    .events(Events::Inner)
+    .keys(Keys::Found(keys, &[KeySearch::Unknown])),
+    Spec::new(
+        ".READS",
+        "watched [count arg ...]",
+        Group::Transactions,
+        Handler::Read(read_batch),
+    )
+    .arity(-2)
+    .keys(Keys::Found(keys, &[KeySearch::Unknown])),
 ];
 
 pub(in crate::replication) fn is(spec: &Spec) -> bool {
-    std::ptr::eq(spec, &INTERNAL[0])
+    std::ptr::eq(spec, &INTERNAL[0]) || is_batch(spec)
+}
+
+/// Returns whether a command holds [pipelined](crate::replication::pipeline) commands, which can also run separately.
+#[inline]
+pub(in crate::replication) fn is_batch(spec: &Spec) -> bool {
+    INTERNAL[2..]
+        .as_ptr_range()
+        .contains(&std::ptr::from_ref(spec))
 }
 
 /// Returns whether a command asks for a key's WATCH fingerprint.
 pub(in crate::replication) fn sees(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[1])
 }
+
+/// The size limit for the replies of a batch of pipelined commands, which are all held in memory at once.
+const BATCH_REPLY_BYTES: usize = 128 << 10;
 
 const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
@@ -71,7 +99,6 @@ pub fn task<'c>(
     watched: &[WatchedKey],
     commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Task {
-    let number = |count: usize| Bytes::from(count.to_string());
     let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
     let mut args = arguments([Bytes::from_static(b".EXEC"), number(here.len())]);
     for WatchedKey { key, seen, .. } in here {
@@ -90,6 +117,29 @@ pub fn task<'c>(
     }
     commands.for_each(|(db, command)| push(db, command));
     Task::new(&INTERNAL[0], args, db, quorum)
+}
+
+/// Packs pipelined commands into one task, with the database and quorums of `first`.
+pub(in crate::replication) fn batch<'c>(
+    first: &Task,
+    writes: bool,
+    commands: impl Iterator<Item = &'c Arguments>,
+) -> Task {
+    let mut batch = task(
+        first.db,
+        first.quorum,
+        &[],
+        commands.map(|it| (first.db, it)),
+    );
+    batch.spec = &INTERNAL[if writes { 2 } else { 3 }];
+    batch.args[0] = batch.spec.name.into();
+    batch
+}
+
+fn number(count: usize) -> Bytes {
+    "0123456789"
+        .get(count..=count)
+        .map_or_else(|| count.to_string().into(), Bytes::from)
 }
 
 /// Returns the database that a `.SELECT` names.
@@ -214,6 +264,7 @@ pub(in crate::replication) fn perform(
         }
     }
     let mut replies = Vec::with_capacity(parts.commands.len());
+    let mut reply_bytes = 0;
     for (_, args) in parts.commands {
         if let Some(db) = selected_by(args) {
             if !draft.select(db) {
@@ -239,6 +290,7 @@ pub(in crate::replication) fn perform(
             }
         });
         replies.push(match answer {
+            Ok(reply) if is_batch(call.spec) => within_batch_limit(reply, &mut reply_bytes)?,
             Ok(reply) => reply,
             Err(
                 ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
@@ -251,6 +303,35 @@ pub(in crate::replication) fn perform(
         });
     }
     Ok(Reply::Array(replies))
+}
+
+/// `.READS`: runs a batch of read commands.
+fn read_batch(call: &Call, view: &mut View) -> Answer {
+    let (commands, mut reply_bytes) = (Parts::read(call.args).ok_or(SYNTAX)?.commands, 0);
+    let mut replies = Vec::with_capacity(commands.len());
+    for (_, args) in commands {
+        let spec = resolve(args)?;
+        let Handler::Read(read) = spec.run else {
+            return Err(SYNTAX.into());
+        };
+        replies.push(match read(&Call { spec, args }, view) {
+            Ok(reply) => within_batch_limit(reply, &mut reply_bytes)?,
+            Err(ended @ (CommandError::Fault(_) | CommandError::Hindered(..))) => {
+                return Err(ended);
+            }
+            Err(refused) => refused.into_reply(),
+        });
+    }
+    Ok(Reply::Array(replies))
+}
+
+/// Adds a reply's size to `total`. Aborts the batch if its replies are too large; the sender then forwards each command alone.
+fn within_batch_limit(reply: Reply, total: &mut usize) -> Answer {
+    *total += reply.weight();
+    if *total > BATCH_REPLY_BYTES || matches!(reply, Reply::Long(_)) || reply.has_long() {
+        return Err(Obstacle::OtherRegion.into());
+    }
+    Ok(reply)
 }
 
 /// `.SEEN key`: the key's fingerprint for WATCH.

@@ -1,0 +1,153 @@
+//! A pipeline travels to its coordinator in batches, with the same replies as if each command had travelled alone.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+
+use super::process::{Cluster, Node, SPREAD, eventually};
+use super::transactions::coordinator_of;
+use super::wire::{Value, Wire, request};
+
+const BATCHES: &str = "redynamo_forwarded_batches_total";
+
+fn pipeline(wire: &mut Wire, lines: &[&str]) -> Vec<Value> {
+    let encode = |line: &&str| request(&Vec::from_iter(line.split(' ')));
+    wire.pipeline(&Vec::from_iter(lines.iter().map(encode)))
+}
+
+fn forwarder(cluster: &Cluster) -> &Node {
+    &cluster.nodes[(coordinator_of(cluster, "k") + 1) % 3]
+}
+
+#[test]
+fn a_forwarded_pipeline_is_one_batch_even_if_it_repeats_keys_or_a_command_fails() {
+    let cluster = Cluster::of(3, &[]);
+    let node = forwarder(&cluster);
+    let mut wire = node.wire();
+    wire.say("MSET k 0 other 0");
+    let replies = pipeline(
+        &mut wire,
+        &[
+            "SET k 1",
+            "SET other v",
+            "INCR k",
+            "LPUSH k x",
+            "GET k",
+            "DEL k",
+            "GET k",
+        ],
+    );
+    assert_eq!(replies[..3], ["OK".into(), "OK".into(), Value::Int(2)]);
+    assert!(replies[3].error().starts_with("WRONGTYPE"));
+    assert_eq!(replies[4..], ["2".into(), Value::Int(1), Value::Nil]);
+    assert_eq!(node.figure(BATCHES), 1);
+    assert_eq!(wire.say("WAIT 2 0"), Value::Int(2));
+
+    let replies = pipeline(&mut wire, &["GET k", "LLEN other", "GET other"]);
+    assert_eq!([&replies[0], &replies[2]], [&Value::Nil, &"v".into()]);
+    assert!(replies[1].error().starts_with("WRONGTYPE"));
+    assert_eq!(node.figure(BATCHES), 2);
+}
+
+#[test]
+fn commands_on_one_key_keep_their_order_across_batches_and_databases() {
+    let cluster = Cluster::of(3, &SPREAD);
+    for node in &cluster.nodes {
+        let mut wire = node.wire();
+        wire.say("FLUSHALL");
+        assert_eq!(
+            pipeline(&mut wire, &["INCR k"; 3_000]),
+            Vec::from_iter((1..=3_000).map(Value::Int))
+        );
+        let replies = pipeline(
+            &mut wire,
+            &[
+                "GET k",
+                "INCR k",
+                "MSET k 7 b 0",
+                "INCR k",
+                "SELECT 1",
+                "INCR k",
+            ],
+        );
+        assert_eq!(
+            replies,
+            [
+                "3000".into(),
+                Value::Int(3_001),
+                "OK".into(),
+                Value::Int(8),
+                "OK".into(),
+                Value::Int(1)
+            ]
+        );
+    }
+}
+
+#[test]
+fn a_pipeline_with_large_replies_is_forwarded_command_by_command_and_writes_once() {
+    let cluster = Cluster::of(3, &[]);
+    let node = forwarder(&cluster);
+    let (mut wire, large) = (node.wire(), "x".repeat(3 << 20));
+    wire.call(&["SET", "k", &large]);
+    let replies = pipeline(
+        &mut wire,
+        &["INCR n", "APPEND k y", "GET k", "DEL k", "INCR n"],
+    );
+    assert!(replies[2].text() == large + "y");
+    assert_eq!([&replies[0], &replies[4]], [&Value::Int(1), &Value::Int(2)]);
+    assert_eq!(node.figure(BATCHES), 0);
+}
+
+#[test]
+fn a_blocked_client_is_served_between_two_commands_of_a_forwarded_pipeline() {
+    let cluster = Cluster::of(3, &[]);
+    let coordinator = &cluster.nodes[coordinator_of(&cluster, "k")];
+    let mut blocked = coordinator.wire();
+    blocked.send(&request(&["BLPOP", "k", "0"])).unwrap();
+    eventually("the client blocks", || {
+        coordinator
+            .wire()
+            .say("INFO clients")
+            .text()
+            .contains("blocked_clients:1")
+    });
+    let mut wire = forwarder(&cluster).wire();
+    wire.say("SET other v");
+    assert_eq!(
+        pipeline(&mut wire, &["RPUSH k a", "LPOP k"]),
+        [Value::Int(1), Value::Nil]
+    );
+    assert_eq!(blocked.read().unwrap().items()[1], "a".into());
+}
+
+#[test]
+fn pipelined_increments_run_once_and_in_order_when_their_coordinator_is_killed() {
+    let mut cluster = Cluster::of(3, &[]);
+    let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let coordinator = coordinator_of(&cluster, "k");
+    let client = |mut wire: Wire, line: &str| {
+        for first in (1..)
+            .step_by(16)
+            .take(100_000)
+            .take_while(|_| !stop.load(SeqCst))
+        {
+            assert_eq!(
+                pipeline(&mut wire, &[line; 16]),
+                Vec::from_iter((first..first + 16).map(Value::Int))
+            );
+            rounds.fetch_add(1, SeqCst);
+        }
+    };
+    std::thread::scope(|scope| {
+        for line in ["INCR a", "INCR b", "INCR c", "INCR d"] {
+            let wire = forwarder(&cluster).wire();
+            scope.spawn(move || client(wire, line));
+        }
+        eventually("the clients write", || rounds.load(SeqCst) > 100);
+        cluster.nodes[coordinator].kill();
+        let before = rounds.load(SeqCst);
+        eventually("the clients continue", || {
+            rounds.load(SeqCst) > before + 100
+        });
+        stop.store(true, SeqCst);
+    });
+}
