@@ -11,6 +11,8 @@ use redis::{
 };
 use tempfile::TempDir;
 
+use super::ports::free_base;
+
 /// Long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
