@@ -40,6 +40,7 @@ mod route;
 pub mod scripts;
 mod shared;
 pub(crate) mod step;
+mod step_router;
 pub mod trace;
 pub mod tracking;
 mod vetted;
@@ -89,6 +90,7 @@ pub(crate) use self::large::MANY_ARGUMENTS;
 use self::large::Transfers;
 pub(crate) use self::quorum::{Need, Quorums};
 pub(crate) use self::shared::{CoordinatorCore, MAX_HOPS};
+use self::step_router::StepRouter;
 pub(crate) use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
 pub use self::wrote::ConnectionWrites;
@@ -173,8 +175,6 @@ pub struct Coordinator {
     behind: Arc<Budget>,
     scripts: Arc<Scripts>,
     libraries: Libraries,
-    /// Tracks writes that leave a watched key's visible value unchanged, so that they do not abort the watching client's `EXEC`.
-    watched: Arc<scripts::watched::Watched>,
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<Waiters>,
     /// Long replies that clients of other nodes are reading.
@@ -186,8 +186,7 @@ pub struct Coordinator {
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
     transfers: Arc<Transfers>,
-    /// The state of steps: key locks, fences and pending votes.
-    steps: step::StepTables,
+    steps: step::StepEngine,
     /// Anti-entropy with other replicas.
     syncs: Arc<Syncs>,
     reader: Arc<QuorumReader>,
@@ -268,12 +267,31 @@ impl Coordinator {
             &replicator,
             &publisher,
         );
+        let waiters = Waiters::new(&core);
+        let steps = step::StepEngine::new(
+            &core,
+            &load,
+            &behind,
+            &terms,
+            &leases,
+            &given_leases,
+            &syncs,
+            &transfers,
+            &lost_copies,
+            &scripts,
+            &watched,
+            &waiters,
+            &reader,
+            &evaluator,
+            &replicator,
+            &publisher,
+        );
         Coordinator {
-            steps: step::StepTables::new(&core),
+            steps,
             slots_moved: Arc::default(),
             uptimes: Uptimes::default(),
             libraries: Libraries::default(),
-            waiters: Waiters::new(&core),
+            waiters,
             long_replies: LongReplies::new(&core, &transfers),
             feeds: export::Feeds::default(),
             peer_latencies,
@@ -283,7 +301,6 @@ impl Coordinator {
             behind,
             access,
             scripts,
-            watched,
             syncs,
             leases,
             given_leases,
@@ -318,21 +335,6 @@ impl Coordinator {
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
         )
-    }
-
-    /// Runs `work` in its own task, so that it completes even if the client disconnects.
-    pub(crate) fn detached(
-        &self,
-        work: impl Future<Output = Finished> + Send + 'static,
-    ) -> BoxFuture<'static, Finished> {
-        let (done, wait) = tokio::sync::oneshot::channel();
-        self.env.spawn(Box::pin(async move {
-            let _ = done.send(work.await);
-        }));
-        Box::pin(async move {
-            wait.await
-                .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
-        })
     }
 
     pub(crate) fn slots_moved(&self) -> &Arc<Notify> {
@@ -385,10 +387,6 @@ impl Coordinator {
 
     pub(crate) fn transfers(&self) -> &Arc<Transfers> {
         &self.transfers
-    }
-
-    pub(crate) fn steps(&self) -> &step::StepTables {
-        &self.steps
     }
 
     pub fn syncs(&self) -> &Arc<Syncs> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -20,7 +20,7 @@ use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::tracking::Tracking;
 use super::{Finished, Started, Task};
-use crate::base::id::{Db, NodeId, Region};
+use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health};
 use crate::commands::Call;
@@ -246,6 +246,29 @@ impl CoordinatorCore {
         }
     }
 
+    pub async fn finish(&self, started: Started) -> Finished {
+        match started {
+            Started::Done(finished) => finished,
+            Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
+            Started::Later(later) | Started::Replicating(later) => later.await,
+        }
+    }
+
+    /// Runs `work` in its own task, so that it completes even if the client disconnects.
+    pub(crate) fn detached(
+        &self,
+        work: impl Future<Output = Finished> + Send + 'static,
+    ) -> BoxFuture<'static, Finished> {
+        let (done, wait) = tokio::sync::oneshot::channel();
+        self.env.spawn(Box::pin(async move {
+            let _ = done.send(work.await);
+        }));
+        Box::pin(async move {
+            wait.await
+                .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
+        })
+    }
+
     /// Waits until a command's writes are stored locally, and returns its result.
     pub(crate) async fn committed(&self, finished: Finished, ticket: Ticket) -> Finished {
         match self.replica.committer().wait(ticket).await {
@@ -257,6 +280,13 @@ impl CoordinatorCore {
     /// Returns whether this node may issue dots, because its actor id is verified as safe to use.
     pub(super) fn may_give_dots(&self) -> bool {
         self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
+    }
+
+    /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
+    pub(super) fn is_actor(&self, actor: ActorId) -> bool {
+        self.replica.actor() == actor
+            && self.may_give_dots()
+            && !self.replica.identity().is_amnesiac()
     }
 
     /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.

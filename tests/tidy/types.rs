@@ -16,6 +16,7 @@ const COMPOSED: &[(&str, &str)] = &[
     ("replica", "AntiEntropy"),
     ("replica", "Reclaimer"),
     ("replication", "Coordinator"),
+    ("replication", "StepRouter"),
     ("server", "Server"),
     ("server", "Connection"),
 ];
@@ -32,6 +33,7 @@ const BELOW_COORDINATOR: &[&str] = &[
     "repair/sync",
     "scripts/watched.rs",
     "shared.rs",
+    "step/",
     "tracking/",
     "write/",
 ];
@@ -303,7 +305,7 @@ fn the_lint_detects_components_that_break_encapsulation() {
 }
 
 #[test]
-fn the_read_and_write_modules_do_not_use_the_coordinator_type() {
+fn the_read_write_and_step_modules_do_not_use_the_coordinator_type() {
     check(mentions_of_coordinator);
 }
 
@@ -313,6 +315,8 @@ fn the_lint_detects_forbidden_uses_of_the_coordinator_type() {
         ("write/a", "use crate::replication::Coordinator;", 1),
         ("read", "fn f(_: &Coordinator) {}", 1),
         ("read", "f(CoordinatorCore, Role::Coordinator)", 0),
+        ("step/a", "fn f(_: &Arc<Coordinator>) {}", 1),
+        ("step_router", "use super::Coordinator;", 0),
         ("route", "use super::Coordinator;", 0),
     ] {
         let source = Source::new(&format!("src/replication/{file}.rs"), text);

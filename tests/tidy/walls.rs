@@ -37,6 +37,7 @@ const ONE_WAY: &[(&str, &str, &[&str])] = &[
         "fetch",
         &["mod", "shared", "large", "export"],
     ),
+    ("replication", "step", &["route", "key_by_key", "reap"]),
     ("peer", "codec", &["mod", "services", "response"]),
     ("server", "clients", ABOVE_SERVER_PARTS),
     ("server", "users", ABOVE_SERVER_PARTS),

@@ -64,7 +64,7 @@ impl Clearer<'_> {
         };
         let _flushing = self.core.tracking.flushing();
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
-        let fenced = match flush::clear(self.coordinator, &mut left).await {
+        let fenced = match flush::clear(&self.coordinator.steps(), &mut left).await {
             Ok(dots) => dots,
             Err(failed) => return *failed,
         };
@@ -148,7 +148,7 @@ impl Clearer<'_> {
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             dots.extend(
-                flush::clear(self.coordinator, &mut left)
+                flush::clear(&self.coordinator.steps(), &mut left)
                     .await
                     .map_err(|_| SweepError::StepFailed)?,
             );

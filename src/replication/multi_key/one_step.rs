@@ -62,8 +62,9 @@ impl MultiKey<'_> {
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
         }
-        if leftovers::hold_up(self.coordinator, &view, &task) {
-            return leftovers::wait(self.coordinator, task, move |this, task| {
+        if leftovers::hold_up(&self.coordinator.steps, &view, &task) {
+            let this = self.coordinator.clone();
+            return leftovers::wait(&self.coordinator.steps(), task, move |task| {
                 this.multi_key().start_step(task, mode, otherwise)
             });
         }

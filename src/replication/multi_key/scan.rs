@@ -101,7 +101,9 @@ impl Coordinator {
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => return self.clearer().flush(scope, which).await,
-            ClusterCall::Swap(dbs) => return Box::pin(swap::run(self, &task, dbs)).await,
+            ClusterCall::Swap(dbs) => {
+                return Box::pin(swap::run(&self.steps(), self.scanner(), &task, dbs)).await;
+            }
             // The connection's task handles these commands itself.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
@@ -363,7 +365,7 @@ impl KeyScanner<'_> {
         self.coordinator
             .leases
             .cover_read(&self.core.view.load(), region, 2);
-        if !takeover::await_settled(self.coordinator, &[region]).await {
+        if !takeover::await_settled(&self.coordinator.steps(), &[region]).await {
             return Err(SweepError::Unsettled);
         }
         self.coordinator.syncs.catch_up_to_read(&[region]).await?;
@@ -470,7 +472,7 @@ impl KeyScanner<'_> {
     pub(crate) async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
         self.core.replica.intake().check_sound()?;
         let _pinned = self.coordinator.syncs.pin(regions);
-        if !takeover::await_settled(self.coordinator, regions).await {
+        if !takeover::await_settled(&self.coordinator.steps(), regions).await {
             return Err(SweepError::Unsettled);
         }
         self.coordinator.syncs.catch_up_to_read(regions).await?;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 pub(crate) use super::calls::deltas_of;
 use super::calls::{self, Pending};
-use super::{resend, sloppy, takeover, verdict};
+use super::{StepEngine, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
@@ -19,18 +19,14 @@ use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
 use crate::replication::tracking::Attribution;
-use crate::replication::{Coordinator, MANY_ARGUMENTS};
+use crate::replication::{MANY_ARGUMENTS, StepRouter};
 use crate::storage::Ticket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first.
-pub(crate) fn answer(
-    coordinator: &Arc<Coordinator>,
-    from: NodeId,
-    mut request: StepRequest,
-) -> Pending {
+pub(crate) fn answer(steps: &StepRouter<'_>, from: NodeId, mut request: StepRequest) -> Pending {
     let intents = request.intents_mut();
-    if !intents.iter().all(|intent| is_valid(coordinator, intent)) {
+    if !intents.iter().all(|intent| is_valid(steps, intent)) {
         return now(StepResponse::Declined);
     }
     if intents
@@ -38,32 +34,32 @@ pub(crate) fn answer(
         .flat_map(|it| &it.pieces)
         .all(|piece| piece.is_at_hand())
     {
-        return answer_whole(coordinator, from, request);
+        return answer_whole(steps, from, request);
     }
-    let coordinator = coordinator.clone();
+    let steps = steps.owned();
     Box::pin(async move {
-        if !calls::fetch(&coordinator, from, request.intents_mut()).await {
+        if !calls::fetch(&steps, from, request.intents_mut()).await {
             return StepResponse::Declined;
         }
-        answer_whole(&coordinator, from, request).await
+        answer_whole(&steps, from, request).await
     })
 }
 
 /// Returns whether all regions of a peer's intent exist here.
-pub(super) fn is_valid(coordinator: &Coordinator, intent: &Intent) -> bool {
+pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
     intent
         .parts()
         .chain(&intent.elsewhere)
-        .all(|part| coordinator.replica.knows(part.region))
+        .all(|part| steps.replica.knows(part.region))
 }
 
-fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepRequest) -> Pending {
-    let (replica, this) = (&coordinator.replica, coordinator.clone());
+fn answer_whole(steps: &StepRouter<'_>, from: NodeId, request: StepRequest) -> Pending {
+    let (replica, this) = (&steps.replica, steps.owned());
     match request {
         StepRequest::Accept { intent } => {
             let (began, intent) = (Instant::now(), Arc::new(intent));
             let terms = intent.terms();
-            let answer = acknowledge(coordinator, replica.intents().accept(intent.clone()), terms);
+            let answer = acknowledge(steps, replica.intents().accept(intent.clone()), terms);
             answer
                 .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
                 .boxed()
@@ -74,7 +70,7 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
                 .map(|(region, fence)| (region.partition, fence.term))
                 .collect();
             acknowledge(
-                coordinator,
+                steps,
                 replica.intents().accept_fences(fences, intents),
                 terms.into_iter(),
             )
@@ -94,12 +90,12 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
         StepRequest::Supersede { region, term } if replica.knows(region) => {
             Box::pin(async move { done_if(takeover::supersede(&this, region, term).await) })
         }
-        StepRequest::Recall { attempt } => now(resend::recall_here(coordinator, attempt)),
+        StepRequest::Recall { attempt } => now(resend::recall_here(steps, attempt)),
         StepRequest::Participate {
             runner,
             step,
             action,
-        } => this.steps.participants.act(&this, (runner, step), action),
+        } => this.participants.act(&this, (runner, step), action),
         StepRequest::Deliver {
             intent,
             regions,
@@ -114,8 +110,8 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
         StepRequest::Delivered { id } => now(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
-        StepRequest::IsActor { actor } => now(done_if(coordinator.copy_counter().is_actor(actor))),
-        StepRequest::IsRunning { step } => now(done_if(coordinator.steps.running.has(step))),
+        StepRequest::IsActor { actor } => now(done_if(steps.core.is_actor(actor))),
+        StepRequest::IsRunning { step } => now(done_if(steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
             relay(&this, (from, to), request)
                 .await
@@ -129,16 +125,16 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
 /// Acknowledges an accepted intent or fence once it is stored and no other node holds a conflicting lease. See rule 14 (read
 /// leases).
 fn acknowledge(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     accepted: Result<Ticket, Rejection>,
     terms: impl Iterator<Item = (Partition, Term)>,
 ) -> Pending {
     let stored = match accepted {
-        Ok(ticket) => calls::stored(coordinator, ticket),
+        Ok(ticket) => calls::stored(steps, ticket),
         Err(Rejection::Deposed(terms)) => return now(StepResponse::Deposed { terms }),
         Err(Rejection::Fault(_)) => return now(StepResponse::Declined),
     };
-    let leases = coordinator.given_leases.clone();
+    let leases = steps.given_leases.clone();
     let forbidden: Vec<_> = terms
         .filter(|(partition, term)| leases.forbids(*partition, *term))
         .collect();
@@ -154,12 +150,12 @@ fn acknowledge(
 /// Answers a new coordinator: grants its terms, then reads the local intents, then the row digests. This order misses no write,
 /// since an intent is removed only after it is applied.
 async fn gather(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     from: NodeId,
     db: Option<Db>,
     claims: Vec<(Partition, Term)>,
 ) -> Option<StepResponse> {
-    let replica = &coordinator.replica;
+    let replica = &steps.replica;
     let (terms, _) = replica.terms().grant(&claims).ok()?;
     if db.is_some() && terms != claims {
         return Some(StepResponse::Deposed { terms });
@@ -170,17 +166,17 @@ async fn gather(
     };
     let votes = !replica.identity().is_amnesiac();
     let (fences, mut intents) = replica.intents().of(is_wanted);
-    calls::lend(coordinator, from, &mut intents).ok()?;
+    calls::lend(steps, from, &mut intents).ok()?;
     let mut digests = Vec::new();
     for region in replica
         .regions()
         .filter(|region| db.is_some() && is_wanted(*region))
         .collect::<Vec<_>>()
     {
-        takeover::await_region(coordinator, region).await;
+        takeover::await_region(steps, region).await;
         digests.push((region, replica.reclaimer().digest(region)));
     }
-    coordinator.await_stored().await.ok()?;
+    steps.core.await_stored().await.ok()?;
     Some(StepResponse::Gathered {
         gathered: Gathered {
             votes,
@@ -192,7 +188,7 @@ async fn gather(
 }
 
 async fn relay(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     (from, to): (NodeId, NodeId),
     request: bytes::Bytes,
 ) -> Option<StepResponse> {
@@ -202,44 +198,40 @@ async fn relay(
     let may_pass = !matches!(
         request,
         StepRequest::Relay { .. } | StepRequest::Gather { .. }
-    ) && coordinator.view.load().is_live(to)
+    ) && steps.core.view.load().is_live(to)
         && request
             .intents_mut()
             .iter()
-            .all(|intent| is_valid(coordinator, intent));
-    if !may_pass || !calls::fetch(coordinator, from, request.intents_mut()).await {
+            .all(|intent| is_valid(steps, intent));
+    if !may_pass || !calls::fetch(steps, from, request.intents_mut()).await {
         return None;
     }
-    Some(calls::call(coordinator, to, request).await)
+    Some(calls::call(steps, to, request).await)
 }
 
 /// Applies committed deltas at their coordinator.
 pub(super) async fn apply(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     deltas: &[Delta],
     writer: Option<WriterId>,
 ) -> Result<(), Fault> {
-    let now = coordinator.env.now_ms();
+    let now = steps.core.env.now_ms();
     let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
     let _in_progress = deltas
         .first()
         .filter(|_| rows >= MANY_ARGUMENTS)
-        .map(|delta| coordinator.begin_large(delta.region));
+        .map(|delta| steps.core.begin_large(delta.region));
     deltas
         .chunks(16)
-        .for_each(|some| coordinator.replica.reader().prefetch_deltas(some.iter()));
+        .for_each(|some| steps.replica.reader().prefetch_deltas(some.iter()));
     for delta in deltas {
-        coordinator
-            .scripts
-            .running()
-            .until_released(delta.region)
-            .await;
-        coordinator
+        steps.scripts.running().until_released(delta.region).await;
+        steps
             .transfers
             .await_keys(delta.region, || delta.keys())
             .await;
         let _writer = writer.map(Attribution::to);
-        coordinator.replica.apply(delta, now, false)?;
+        steps.replica.apply(delta, now, false)?;
     }
     Ok(())
 }

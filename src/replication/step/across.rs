@@ -10,7 +10,6 @@
 //! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -38,7 +37,7 @@ use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::script;
 use crate::replication::trace::{self, Step, Trace};
 use crate::replication::write::WriteError;
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::{Finished, Started, StepRouter, Task};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
@@ -86,7 +85,7 @@ struct Plan {
 
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `Run`.
 struct Run<'a> {
-    coordinator: &'a Arc<Coordinator>,
+    steps: &'a StepRouter<'a>,
     task: &'a Task,
     home: Region,
     plan: &'a mut Plan,
@@ -104,22 +103,21 @@ struct Evaluated {
 
 /// Runs a step to completion, even if its client disconnects.
 pub(super) fn start(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     home: Region,
     task: Task,
     entered: Option<Entered>,
 ) -> Started {
-    let this = coordinator.clone();
-    Started::Later(
-        coordinator.detached(Trace::within(Trace::current(), async move {
-            let _entered = entered;
-            run(&this, home, &task).await
-        })),
-    )
+    let this = steps.owned();
+    let work = Trace::within(Trace::current(), async move {
+        let _entered = entered;
+        run(&this, home, &task).await
+    });
+    Started::Later(steps.core.detached(work))
 }
 
-async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finished {
-    let deadline = task.deadline(coordinator, Instant::now());
+async fn run(steps: &StepRouter<'_>, home: Region, task: &Task) -> Finished {
+    let deadline = task.deadline(&steps.core, Instant::now());
     let mut heads: BTreeSet<Bytes> = entry::named_keys(task)
         .into_iter()
         .map(|(db, key)| RowKey::head(db, key))
@@ -136,23 +134,23 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     };
     let mut aborts = 0;
     loop {
-        let runner = Runner::new(coordinator, task.quorum);
-        let why = match plan.try_once(coordinator, task, home, runner).await {
+        let runner = Runner::new(steps, task.quorum);
+        let why = match plan.try_once(steps, task, home, runner).await {
             Ok(finished) => {
                 metrics::SPANNING_STEPS.increment();
-                coordinator.steps.spanning_scripts.note(task);
+                steps.spanning_scripts.note(task);
                 return finished;
             }
             Err(Ended::With(finished)) => return *finished,
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => {
                 aborts += 1;
-                coordinator.terms.step_back(aborts.min(4)).await;
+                steps.terms.step_back(aborts.min(4)).await;
                 NO_TAKEOVER
             }
         };
         metrics::STEP_RESTARTS.increment();
-        if !plan.deadline.allows_retry(coordinator) {
+        if !plan.deadline.allows_retry(&steps.core) {
             return entry::timed_out(task, why);
         }
         plan.waits = true;
@@ -161,7 +159,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
 
 /// Runs a step once, without retrying, on keys that `runner` has already locked. `heads` are their head rows.
 pub(super) async fn run_locked(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     runner: Runner<'_>,
     task: &Task,
     heads: BTreeSet<Bytes>,
@@ -173,20 +171,20 @@ pub(super) async fn run_locked(
         waits: false,
         deadline,
     };
-    let home = entry::home_of(coordinator, task);
-    plan.try_once(coordinator, task, home, runner).await
+    let home = entry::home_of(steps, task);
+    plan.try_once(steps, task, home, runner).await
 }
 
 impl Plan {
     fn try_once<'a>(
         &'a mut self,
-        coordinator: &'a Arc<Coordinator>,
+        steps: &'a StepRouter<'a>,
         task: &'a Task,
         home: Region,
         runner: Runner<'a>,
     ) -> impl Future<Output = Result<Finished, Ended>> {
         Run {
-            coordinator,
+            steps,
             task,
             home,
             plan: self,
@@ -199,7 +197,7 @@ impl Plan {
 
 impl Run<'_> {
     async fn perform(mut self) -> Result<Finished, Ended> {
-        let coordinator = self.coordinator;
+        let steps = self.steps;
         let named = self
             .plan
             .heads
@@ -209,7 +207,7 @@ impl Run<'_> {
         self.read(named, self.plan.waits).await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
-        coordinator.evaluator.check_time(self.task)?;
+        steps.evaluator.check_time(self.task)?;
         trace::note(Step::Locked);
         let term = self
             .runner
@@ -227,14 +225,11 @@ impl Run<'_> {
             return Err(Ended::with(resend::other_term(term)));
         }
 
-        let moment = coordinator
-            .replica
-            .evaluator()
-            .moment(coordinator.env.now_ms());
+        let moment = steps.replica.evaluator().moment(steps.core.env.now_ms());
         let (mut reserved, locked) = (BTreeMap::new(), Instant::now());
-        while locked.elapsed() < REMOTE_READS.of(coordinator.timeout) {
-            if coordinator.progress.is_worth_reporting(locked.elapsed()) {
-                coordinator.progress.advance(self.home);
+        while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
+            if steps.core.progress.is_worth_reporting(locked.elapsed()) {
+                steps.core.progress.advance(self.home);
             }
             let Some(evaluated) = self.evaluate(moment)? else {
                 let (missing, keys) = (
@@ -245,7 +240,7 @@ impl Run<'_> {
                 // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
                 // so new dots could make the step need yet more rows that have not been fetched.
                 if self.plan.heads.len() > keys {
-                    coordinator.evaluator.check_time(self.task)?;
+                    steps.evaluator.check_time(self.task)?;
                     reserved.clear();
                 }
                 continue;
@@ -253,7 +248,7 @@ impl Run<'_> {
             trace::note(Step::Evaluated);
             if evaluated.changes.is_empty() {
                 self.runner.confirm().await?;
-                coordinator
+                steps
                     .publisher
                     .publish_noted(std::mem::take(&mut self.noted));
                 return Ok(round::finished_with(self.task, evaluated.answer));
@@ -297,7 +292,7 @@ impl Run<'_> {
             // is fetched again, and the draft's dots are higher than those of that write.
             if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
                 && let Some(region) =
-                    RowKey::region_of(query.row(), self.coordinator.replica.partitions())
+                    RowKey::region_of(query.row(), self.steps.replica.partitions())
             {
                 self.runner.rows.regions.remove(&region);
             }
@@ -333,16 +328,15 @@ impl Run<'_> {
 
     /// Returns the node that coordinates a row in this step.
     fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, Ended> {
-        let coordinator = self.coordinator;
-        let region =
-            RowKey::region_of(row, coordinator.replica.partitions()).ok_or(Ended::Aborted)?;
+        let steps = self.steps;
+        let region = RowKey::region_of(row, steps.replica.partitions()).ok_or(Ended::Aborted)?;
         if let Some(node) = self.runner.coordinators.get(&region) {
             return Ok(*node);
         }
-        let view = coordinator.view.load();
+        let view = steps.core.view.load();
         let may_serve = view.reaches_majority(region)
             || entry::may_go_unfenced(
-                coordinator,
+                steps,
                 region,
                 self.task.quorum,
                 self.plan.mode == Mode::Shared,
@@ -350,24 +344,24 @@ impl Run<'_> {
         match view.coordinator(region.partition).filter(|_| may_serve) {
             _ if !view.has_steps() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
-            None if coordinator.is_view_fresh() => Err(Ended::Aborted),
+            None if steps.core.is_view_fresh() => Err(Ended::Aborted),
             None => Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
         }
     }
 
     fn note_if_long(&self) -> Option<ProgressGuard> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
-        self.coordinator
+        self.steps
             .replica
             .long_work()
             .is_long(rows)
-            .then(|| self.coordinator.begin_large(self.home))
+            .then(|| self.steps.core.begin_large(self.home))
     }
 
     /// Runs the task over the rows that have arrived; `None` if it needs more.
     fn evaluate(&mut self, moment: Moment) -> Result<Option<Evaluated>, Fault> {
-        let (coordinator, task, _in_progress) = (self.coordinator, self.task, self.note_if_long());
-        coordinator.evaluator.discard(&mut self.noted);
+        let (steps, task, _in_progress) = (self.steps, self.task, self.note_if_long());
+        steps.evaluator.discard(&mut self.noted);
         self.runner.rows.rewind(self.runner.number, task.args.len());
         let region = Region {
             db: task.db,
@@ -376,12 +370,12 @@ impl Run<'_> {
         let context = self.runner.rows.enter(region, moment)?;
         let offsets = self.runner.rows.digest_offsets.clone();
         let reapable = self.runner.rows.reapable.clone();
-        let draft = Draft::new(&mut self.runner.rows, coordinator.replica.sealer(), context);
-        let mut draft = draft.in_any_region(task.reachable_databases(coordinator));
+        let draft = Draft::new(&mut self.runner.rows, steps.replica.sealer(), context);
+        let mut draft = draft.in_any_region(task.reachable_databases(&steps.core));
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
-        let performed = round::perform(coordinator, task, &mut draft, &mut self.noted, &offset_of)
+        let performed = round::perform(steps, task, &mut draft, &mut self.noted, &offset_of)
             .and_then(|answer| {
-                coordinator
+                steps
                     .publisher
                     .reap_met(&mut draft, &mut self.noted, |region| {
                         reapable.contains(&region)
@@ -393,7 +387,7 @@ impl Run<'_> {
             draft.finish_regions()
         } else {
             drop(draft);
-            coordinator.evaluator.discard(&mut self.noted);
+            steps.evaluator.discard(&mut self.noted);
             BTreeMap::new()
         };
         if !self.runner.rows.missing.is_empty() {
@@ -441,7 +435,7 @@ impl Run<'_> {
             heads,
         }: Evaluated,
     ) -> Result<Finished, Ended> {
-        let (coordinator, task, in_progress) = (self.coordinator, self.task, self.note_if_long());
+        let (steps, task, in_progress) = (self.steps, self.task, self.note_if_long());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
         for (region, (changed, counter)) in changes {
             let (term, dots) = self
@@ -467,10 +461,10 @@ impl Run<'_> {
         drop(in_progress);
 
         self.runner.prepare(&mut packed).await?;
-        coordinator
+        steps
             .publisher
             .publish_noted(std::mem::take(&mut self.noted));
-        let fed = coordinator.waiters.fed_heads(task, heads);
+        let fed = steps.waiters.fed_heads(task, heads);
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
             .await?;
@@ -484,6 +478,6 @@ impl Run<'_> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        self.coordinator.evaluator.discard(&mut self.noted);
+        self.steps.evaluator.discard(&mut self.noted);
     }
 }

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::calls::{self, call};
-use super::{acceptor, forget, verdict};
+use super::{StepEngine, acceptor, forget, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER};
 use crate::cluster::ClusterView;
@@ -31,7 +31,7 @@ use crate::replica::Rejection;
 use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
-use crate::replication::{Coordinator, Finished, Need};
+use crate::replication::{Finished, Need, StepRouter};
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
@@ -76,7 +76,7 @@ pub(super) enum Failure {
 /// The replication of the parts of a step that this node coordinates. If the ballot is dropped before the outcome is known, the
 /// next takeover decides whether those parts are accepted.
 pub(super) struct Ballot {
-    coordinator: Arc<Coordinator>,
+    steps: StepRouter<'static>,
     first: Option<Part>,
     proposals: Vec<Proposal>,
     is_undecided: bool,
@@ -111,19 +111,19 @@ pub(super) fn unknown(why: &WriteError) -> Finished {
 
 /// Groups a step's deltas into one intent per set of owners. `all` lists every part of the step.
 pub(super) fn pack(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     deltas: Vec<(Part, Delta)>,
     all: &[Part],
     replies: &Bytes,
 ) -> Result<Vec<(Intent, Vec<Delta>)>, Fault> {
-    let (view, pages) = (coordinator.view.load(), coordinator.replica.pages());
+    let (view, pages) = (steps.core.view.load(), steps.replica.pages());
     let is_large = deltas
         .iter()
-        .any(|(_, delta)| coordinator.transfers.is_large(delta));
+        .any(|(_, delta)| steps.transfers.is_large(delta));
     let _in_progress = deltas
         .first()
         .filter(|_| is_large)
-        .map(|(part, _)| coordinator.begin_large(part.region));
+        .map(|(part, _)| steps.core.begin_large(part.region));
     let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
     for (part, delta) in deltas {
         groups
@@ -152,15 +152,15 @@ pub(super) fn pack(
 
 /// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part.
 pub(super) async fn commit(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     deltas: Vec<(Part, Delta)>,
     replies: Bytes,
     commands: usize,
     writer: Option<WriterId>,
 ) -> Result<Ballot, Failure> {
     let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
-    let intents = pack(coordinator, deltas, &parts, &replies).map_err(Failure::Fault)?;
-    let mut ballot = Ballot::open(coordinator, parts);
+    let intents = pack(steps, deltas, &parts, &replies).map_err(Failure::Fault)?;
+    let mut ballot = Ballot::open(steps, parts);
     (ballot.commands, ballot.writer) = (commands, writer);
     let committed = match ballot.propose(intents).await {
         Err(Failure::Unknown(why)) => Box::pin(ballot.await_outcome())
@@ -174,10 +174,10 @@ pub(super) async fn commit(
 
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
-    pub(crate) fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
+    pub(crate) fn open(steps: &StepRouter<'_>, parts: Vec<Part>) -> Ballot {
         Ballot {
-            coordinator: coordinator.clone(),
-            first: coordinator.steps.ballots.open(parts),
+            steps: steps.owned(),
+            first: steps.ballots.open(parts),
             proposals: Vec::new(),
             is_undecided: false,
             began: Instant::now(),
@@ -191,10 +191,10 @@ impl Ballot {
         &mut self,
         intents: Vec<(Intent, Vec<Delta>)>,
     ) -> Result<(), Failure> {
-        let coordinator = self.coordinator.clone();
+        let steps = self.steps.owned();
         for (intent, deltas) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
-            let failure = match Proposal::begin(&coordinator, intent, deltas) {
+            let failure = match Proposal::begin(&steps, intent, deltas) {
                 Ok(proposal) => {
                     self.proposals.push(proposal);
                     continue;
@@ -206,10 +206,10 @@ impl Ballot {
             return Err(failure);
         }
         self.is_undecided = true;
-        let deadline = coordinator.call_deadline();
+        let deadline = steps.core.call_deadline();
         for proposal in &mut self.proposals {
             if !proposal
-                .collect(&coordinator, deadline, Proposal::is_chosen)
+                .collect(&steps, deadline, Proposal::is_chosen)
                 .await
             {
                 let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
@@ -222,7 +222,7 @@ impl Ballot {
             }
         }
         if let Some(first) = &self.first {
-            coordinator.steps.ballots.choose(first);
+            steps.ballots.choose(first);
         }
         Ok(())
     }
@@ -235,9 +235,9 @@ impl Ballot {
         trace::note(Step::ResolvesConflict);
         let parts = proposal.intent.step();
         verdict::await_outcome(
-            &self.coordinator,
+            &self.steps,
             &parts,
-            Instant::now() + OUTCOME.of(self.coordinator.timeout),
+            Instant::now() + OUTCOME.of(self.steps.core.timeout),
         )
         .await
     }
@@ -246,14 +246,13 @@ impl Ballot {
     pub(crate) async fn conclude(&mut self, committed: bool) {
         let mut is_whole = true;
         for proposal in &mut self.proposals {
-            proposal.announce(&self.coordinator, committed);
+            proposal.announce(&self.steps, committed);
             let applied = if committed {
-                proposal.apply(&self.coordinator, self.writer).await
+                proposal.apply(&self.steps, self.writer).await
             } else {
                 Ok(())
             };
-            let forgotten =
-                applied.and_then(|()| forget(&self.coordinator, &proposal.intent, committed));
+            let forgotten = applied.and_then(|()| forget(&self.steps, &proposal.intent, committed));
             is_whole &= forgotten
                 .inspect_err(
                     |fault| tracing::debug!(%fault, "a committed transaction could not be applied"),
@@ -268,21 +267,21 @@ impl Ballot {
 
     /// Waits until a committed step has as many copies as `quorum` asks for, and returns the nodes that have its first intent.
     pub(crate) async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
-        let (coordinator, mut copies) = (self.coordinator.clone(), Vec::new());
+        let (steps, mut copies) = (self.steps.owned(), Vec::new());
         for mut proposal in std::mem::take(&mut self.proposals) {
             let region = proposal.intent.id.region;
             let owners = proposal.view.ring.owner_count(region);
-            let need = coordinator.quorums.write_with(region.db, quorum, owners);
+            let need = steps.core.quorums.write_with(region.db, quorum, owners);
             let mut reached = Ok(None);
             if need.exceeds_majority(owners) {
-                reached = Box::pin(proposal.reach(&coordinator, need)).await;
+                reached = Box::pin(proposal.reach(&steps, need)).await;
             }
             if copies.is_empty() {
                 proposal.note_acknowledged(need, self.began, self.commands);
             }
             let has_hints = !matches!(reached, Ok(None));
             copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
-            proposal.finish(&coordinator, has_hints);
+            proposal.finish(&steps, has_hints);
         }
         let copies: Vec<Nodes> = copies.into_iter().collect::<Result<_, _>>()?;
         Ok(copies.into_iter().next().unwrap_or_default())
@@ -291,7 +290,7 @@ impl Ballot {
     /// Gives up the terms of the step's regions, so that the next command claims a new term and resolves the step.
     fn resign(&self) {
         for part in self.proposals.iter().flat_map(|it| it.intent.parts()) {
-            self.coordinator.steps.fences.resign(part.region, part.term);
+            self.steps.fences.resign(part.region, part.term);
         }
     }
 }
@@ -303,15 +302,10 @@ impl Drop for Ballot {
         if self.is_undecided {
             self.resign();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
-            parts.for_each(|part| {
-                self.coordinator
-                    .replica
-                    .evaluator()
-                    .close_shares(part.region)
-            });
+            parts.for_each(|part| self.steps.replica.evaluator().close_shares(part.region));
         }
         if let Some(first) = &self.first {
-            self.coordinator.steps.ballots.close(first);
+            self.steps.ballots.close(first);
         }
     }
 }
@@ -319,12 +313,12 @@ impl Drop for Ballot {
 impl Proposal {
     /// Stores an intent here, and sends it to the other owners.
     fn begin(
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         intent: Intent,
         deltas: Vec<Delta>,
     ) -> Result<Proposal, Rejection> {
-        let (view, intent) = (coordinator.view.load_full(), Arc::new(intent));
-        let ticket = coordinator.replica.intents().accept(intent.clone())?;
+        let (view, intent) = (steps.core.view.load_full(), Arc::new(intent));
+        let ticket = steps.replica.intents().accept(intent.clone())?;
         let mut regions = SmallVec::<[Region; 1]>::new();
         for part in intent.parts() {
             if regions
@@ -343,11 +337,11 @@ impl Proposal {
         let (answers, me) = (FuturesUnordered::new(), view.me);
         for peer in asked.iter().copied() {
             let intent = Intent::clone(&intent);
-            let answer = call(coordinator, peer, StepRequest::Accept { intent });
+            let answer = call(steps, peer, StepRequest::Accept { intent });
             answers.push(answer.map(move |answer| (peer, answer)).boxed());
         }
         answers.push(
-            calls::stored(coordinator, ticket)
+            calls::stored(steps, ticket)
                 .map(move |answer| (me, answer))
                 .boxed(),
         );
@@ -375,7 +369,7 @@ impl Proposal {
     /// if too few owners accept.
     async fn collect(
         &mut self,
-        coordinator: &Coordinator,
+        steps: &StepEngine,
         deadline: Instant,
         enough: impl Fn(&Proposal) -> bool,
     ) -> bool {
@@ -393,48 +387,39 @@ impl Proposal {
                     continue;
                 }
                 trace::note(Step::Refused(node));
-                if calls::is_deposed(coordinator, &answer) {
+                if calls::is_deposed(steps, &answer) {
                     return None;
                 }
             }
             Some(())
         };
-        matches!(
-            coordinator
-                .progress
-                .timeout_at(None, deadline, collecting)
-                .await,
-            Ok(Some(()))
-        )
+        let collected = steps.core.progress.timeout_at(None, deadline, collecting);
+        matches!(collected.await, Ok(Some(())))
     }
 
     /// Sends the step's outcome to the owners that were sent its intent, except those still fetching a large intent.
-    fn announce(&self, coordinator: &Arc<Coordinator>, committed: bool) {
+    fn announce(&self, steps: &StepRouter<'_>, committed: bool) {
         let id = self.intent.id;
         for peer in &self.asked {
             if !self.intent.is_large() || self.answered.contains(peer) {
                 let request = StepRequest::Conclude { id, committed };
-                drop(call(coordinator, *peer, request));
+                drop(call(steps, *peer, request));
             }
         }
     }
 
-    async fn apply(
-        &mut self,
-        coordinator: &Coordinator,
-        writer: Option<WriterId>,
-    ) -> Result<(), Fault> {
+    async fn apply(&mut self, steps: &StepEngine, writer: Option<WriterId>) -> Result<(), Fault> {
         if self.deltas.is_empty() {
-            self.deltas = calls::deltas_of(coordinator, &self.intent).await?;
+            self.deltas = calls::deltas_of(steps, &self.intent).await?;
         }
-        acceptor::apply(coordinator, &self.deltas, writer).await
+        acceptor::apply(steps, &self.deltas, writer).await
     }
 
     /// Waits for a quorum larger than a majority. If the owners do not provide it, sends the deltas again, to stand-ins too, and
     /// returns the nodes that stored them.
     async fn reach(
         &mut self,
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         need: Need,
     ) -> Result<Option<Nodes>, WriteError> {
         let is_met = |it: &Proposal| {
@@ -449,14 +434,14 @@ impl Proposal {
                     && need.lacks_zones(&it.view, *region, &have).is_none()
             })
         };
-        let deadline = Instant::now() + STAND_IN_AFTER.of(coordinator.timeout);
-        if self.collect(coordinator, deadline, is_met).await {
+        let deadline = Instant::now() + STAND_IN_AFTER.of(steps.core.timeout);
+        if self.collect(steps, deadline, is_met).await {
             return Ok(None);
         }
         let copies = join_all(
             self.deltas
                 .iter()
-                .map(|delta| coordinator.replicator.copy_to_quorum(delta.clone(), need)),
+                .map(|delta| steps.replicator.copy_to_quorum(delta.clone(), need)),
         )
         .await;
         copies
@@ -490,7 +475,7 @@ impl Proposal {
 
     /// Continues in the background: sends a large intent's outcome to slower owners, and stores hints for owners that missed the
     /// intent.
-    fn finish(mut self, coordinator: &Arc<Coordinator>, has_hints: bool) {
+    fn finish(mut self, steps: &StepRouter<'_>, has_hints: bool) {
         let region = self.intent.id.region;
         let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
         if !needs_hints && !self.intent.is_large() {
@@ -500,25 +485,25 @@ impl Proposal {
         // replicating. Without a hint, anti-entropy repairs such an owner.
         let weight = self.deltas.iter().map(Delta::weight).sum();
         let entered = (needs_hints && weight <= COUNTED_FROM)
-            .then(|| coordinator.behind.enter(weight))
+            .then(|| steps.behind.enter(weight))
             .flatten();
         if entered.is_none() {
-            coordinator.env.drop_aside(std::mem::take(&mut self.deltas));
+            steps.core.env.drop_aside(std::mem::take(&mut self.deltas));
         }
-        let coordinator = coordinator.clone();
-        coordinator.env.clone().spawn(Box::pin(async move {
-            self.collect(&coordinator, coordinator.call_deadline(), |_| false)
+        let steps = steps.owned();
+        steps.core.env.clone().spawn(Box::pin(async move {
+            self.collect(&steps, steps.core.call_deadline(), |_| false)
                 .await;
             if self.intent.is_large() {
-                self.announce(&coordinator, true);
+                self.announce(&steps, true);
             }
-            self.leave_hints(&coordinator).await;
+            self.leave_hints(&steps).await;
             drop(entered);
         }));
     }
 
-    async fn leave_hints(self, coordinator: &Coordinator) {
-        let (view, mut kept) = (coordinator.view.load_full(), Vec::new());
+    async fn leave_hints(self, steps: &StepEngine) {
+        let (view, mut kept) = (steps.core.view.load_full(), Vec::new());
         for delta in self.deltas {
             let holders = self.view.holders(delta.region);
             let stand_ins = view.ring.stand_ins_of(delta.region).iter();
@@ -533,11 +518,12 @@ impl Proposal {
                     delta: delta.clone(),
                     conditional: false,
                 });
-                kept.push(coordinator.transfers.call(*stand_in, &request));
+                kept.push(steps.transfers.call(*stand_in, &request));
             }
         }
-        let _ = coordinator
-            .within(None, coordinator.timeout, join_all(kept))
+        let _ = steps
+            .core
+            .within(None, steps.core.timeout, join_all(kept))
             .await;
     }
 }

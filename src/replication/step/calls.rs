@@ -2,12 +2,11 @@
 //! data separately](crate::replication::large).
 
 use std::future::ready;
-use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::{Instant, sleep};
 
-use super::{acceptor, is_overdue};
+use super::{StepEngine, acceptor, is_overdue};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
 use crate::base::wire::Wire;
@@ -17,23 +16,19 @@ use crate::metrics;
 use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::replication::Coordinator;
+use crate::replication::StepRouter;
 use crate::storage::Ticket;
 
 pub type Pending = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
-pub(crate) fn call(
-    coordinator: &Arc<Coordinator>,
-    node: NodeId,
-    mut request: StepRequest,
-) -> Pending {
-    let view = coordinator.view.load();
+pub(crate) fn call(steps: &StepRouter<'_>, node: NodeId, mut request: StepRequest) -> Pending {
+    let view = steps.core.view.load();
     if node == view.me {
-        return acceptor::answer(coordinator, node, request);
+        return acceptor::answer(steps, node, request);
     }
     let next = view.way_to(node);
-    if !view.can(next, STEPS) || lend(coordinator, next, request.intents_mut()).is_err() {
+    if !view.can(next, STEPS) || lend(steps, next, request.intents_mut()).is_err() {
         return ready(StepResponse::Declined).boxed();
     }
     if next != node {
@@ -43,10 +38,8 @@ pub(crate) fn call(
         };
     }
     let (answer, transfers) = (
-        coordinator
-            .env
-            .call(next, &Request::Step(Box::new(request))),
-        coordinator.transfers.clone(),
+        steps.core.env.call(next, &Request::Step(Box::new(request))),
+        steps.transfers.clone(),
     );
     Box::pin(async move {
         let Ok(answer) = answer.await else {
@@ -61,19 +54,19 @@ pub(crate) fn call(
 
 /// Like [`call`], but waits only until `deadline`, and while the node is reachable.
 pub async fn ask(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     node: NodeId,
     request: StepRequest,
     deadline: Instant,
 ) -> StepResponse {
-    let mut answer = call(coordinator, node, request);
+    let mut answer = call(steps, node, request);
     loop {
         tokio::select! {
             biased;
             response = &mut answer => return response,
-            () = sleep((STEP_POLL * 2).min(LIVENESS_CHECK.of(coordinator.timeout))) => {}
+            () = sleep((STEP_POLL * 2).min(LIVENESS_CHECK.of(steps.core.timeout))) => {}
         }
-        if is_overdue(coordinator, deadline) || !coordinator.view.load().reaches(node) {
+        if is_overdue(&steps.core, deadline) || !steps.core.view.load().reaches(node) {
             return StepResponse::Declined;
         }
     }
@@ -82,12 +75,12 @@ pub async fn ask(
 /// Waits for the commit of `ticket`, and returns `Done`. Returns `Declined` if the commit fails, or if this node is amnesiac and
 /// so must not count towards a quorum.
 pub(crate) fn stored(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     ticket: Ticket,
 ) -> impl Future<Output = StepResponse> + use<> {
     let (committer, votes) = (
-        coordinator.replica.committer().clone(),
-        !coordinator.replica.identity().is_amnesiac(),
+        steps.replica.committer().clone(),
+        !steps.replica.identity().is_amnesiac(),
     );
     async move {
         match committer.wait(ticket).await {
@@ -98,24 +91,20 @@ pub(crate) fn stored(
 }
 
 /// Adopts the later terms that a response names, and returns whether there are any.
-pub(crate) fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
+pub(crate) fn is_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
     let StepResponse::Deposed { terms } = response else {
         return false;
     };
     metrics::DEPOSALS.increment();
     // If storing the terms fails, a peer will report them again.
-    let _ = coordinator.replica.terms().grant(terms);
+    let _ = steps.replica.terms().grant(terms);
     true
 }
 
 /// Replaces the large pieces of intents with references (loans) that `peer` can fetch.
-pub(crate) fn lend(
-    coordinator: &Coordinator,
-    peer: NodeId,
-    intents: &mut [Intent],
-) -> Result<(), Fault> {
+pub(crate) fn lend(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
     let lend = |it: &mut Intent| {
-        coordinator
+        steps
             .transfers
             .lend_texts(peer, Some(it.id.region), it.pieces.iter_mut())
     };
@@ -123,11 +112,11 @@ pub(crate) fn lend(
 }
 
 /// Fetches the intent pieces that a peer sent by reference. Returns whether all arrived.
-pub(crate) async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> bool {
+pub(crate) async fn fetch(steps: &StepEngine, peer: NodeId, intents: &mut [Intent]) -> bool {
     for intent in intents {
-        let known = coordinator.replica.intents().get(&intent.id);
+        let known = steps.replica.intents().get(&intent.id);
         let known = known.as_ref().map(|it| &it.pieces[..]);
-        if coordinator
+        if steps
             .transfers
             .fetch_pieces((peer, intent.id.region), &mut intent.pieces, known)
             .await
@@ -140,15 +129,12 @@ pub(crate) async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut
 }
 
 /// Decodes an intent's deltas, on a blocking thread if the intent is large.
-pub(crate) async fn deltas_of(
-    coordinator: &Coordinator,
-    intent: &Intent,
-) -> Result<Vec<Delta>, Fault> {
+pub(crate) async fn deltas_of(steps: &StepEngine, intent: &Intent) -> Result<Vec<Delta>, Fault> {
     if !intent.is_large() {
         return intent.deltas();
     }
-    let (_in_progress, intent) = (coordinator.progress.begin(intent.id.region), intent.clone());
-    blocking(&*coordinator.env, move || intent.deltas())
+    let (_in_progress, intent) = (steps.core.progress.begin(intent.id.region), intent.clone());
+    blocking(&*steps.core.env, move || intent.deltas())
         .await
         .unwrap_or(Err(Fault::Stopped))
 }

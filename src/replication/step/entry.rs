@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::locks::{Guard, KeyIds, Mode, Waiter};
 use super::takeover::{self, Unfenced};
-use super::{across, is_overdue, resend, round};
+use super::{StepEngine, across, is_overdue, resend, round};
 use crate::base::id::{Db, Region, Term};
 use crate::cluster::ClusterView;
 use crate::commands::CommandError;
@@ -29,11 +29,13 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
+use crate::model::key_reader::has_expired_part;
 use crate::replication::load::Entered;
+use crate::replication::read::rows_of;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::shared::Onwards;
 use crate::replication::write::check_quorum;
-use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
+use crate::replication::{CoordinatorCore, Finished, MAX_HOPS, Started, StepRouter, Task};
 use crate::ring::Token;
 
 /// How often a command may be routed again. This bounds stack use, since each retry's future nests in the previous one.
@@ -64,10 +66,10 @@ pub(crate) fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
 }
 
 /// Returns the region whose coordinator runs a step: that of its first key.
-pub(crate) fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
+pub(crate) fn home_of(steps: &StepEngine, task: &Task) -> Region {
     match named_keys(task).first() {
-        Some((db, key)) => coordinator.region_of(*db, key),
-        None => coordinator.region_of(task.db, b""),
+        Some((db, key)) => steps.core.region_of(*db, key),
+        None => steps.core.region_of(task.db, b""),
     }
 }
 
@@ -84,13 +86,13 @@ pub(crate) fn key_ids(task: &Task) -> KeyIds {
 
 /// Returns whether a read or write quorum is too small to intersect every write quorum.
 pub(crate) fn is_weak(
-    coordinator: &Coordinator,
+    core: &CoordinatorCore,
     view: &ClusterView,
     region: Region,
     quorum: Quorum,
     is_read: bool,
 ) -> bool {
-    let (quorums, owners) = (&coordinator.quorums, view.ring.owner_count(region));
+    let (quorums, owners) = (&core.quorums, view.ring.owner_count(region));
     if is_read {
         let write = quorums.write_all(region.db, owners).replicas;
         write <= owners / 2
@@ -102,17 +104,17 @@ pub(crate) fn is_weak(
 
 /// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
 pub(super) fn may_go_unfenced(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     region: Region,
     quorum: Quorum,
     is_read: bool,
 ) -> bool {
-    let view = coordinator.view.load();
+    let view = steps.core.view.load();
     let is_strict = quorum
         .strict
-        .unwrap_or(coordinator.quorums.is_strict(region.db));
+        .unwrap_or(steps.core.quorums.is_strict(region.db));
     !view.has_steps()
-        || is_weak(coordinator, &view, region, quorum, is_read)
+        || is_weak(&steps.core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
 
@@ -125,11 +127,10 @@ pub(super) fn timed_out(task: &Task, why: &str) -> Finished {
 }
 
 /// Returns the error of a command whose region has no majority.
-pub(super) fn no_majority(coordinator: &Coordinator, region: Region, task: &Task) -> Finished {
-    let view = coordinator.view.load();
-    let need = coordinator
-        .quorums
-        .write(task, view.ring.owner_count(region));
+pub(super) fn no_majority(steps: &StepEngine, region: Region, task: &Task) -> Finished {
+    let view = steps.core.view.load();
+    let owners = view.ring.owner_count(region);
+    let need = steps.core.quorums.write(task, owners);
     match task.spec.in_step() {
         Handler::Read(_) => metrics::READ_QUORUM_FAILURES.increment(),
         _ => metrics::WRITE_QUORUM_FAILURES.increment(),
@@ -141,12 +142,7 @@ pub(super) fn no_majority(coordinator: &Coordinator, region: Region, task: &Task
 }
 
 /// Starts a task at the coordinator of `region`, which has its first key.
-pub fn start(
-    coordinator: &Arc<Coordinator>,
-    view: &ClusterView,
-    region: Region,
-    task: Task,
-) -> Started {
+pub fn start(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: Task) -> Started {
     let options = task.step_options();
     let is_read = matches!(task.spec.in_step(), Handler::Read(_));
     // A read that another owner passed here because its own data is damaged runs unfenced, so that it does not depose the
@@ -154,22 +150,21 @@ pub fn start(
     let is_detour = is_read && task.hops > MAX_HOPS;
     if !view.has_steps()
         || !options.any_keys
-            && (is_detour || is_weak(coordinator, view, region, task.quorum, is_read))
+            && (is_detour || is_weak(&steps.core, view, region, task.quorum, is_read))
     {
-        return start_unfenced(coordinator, view, region, task, None);
+        return start_unfenced(steps, view, region, task, None);
     }
     // A read needs a majority of the current owners to confirm this coordinator's term. Pending owners are not needed for that.
     let can_confirm = || {
         let owners = view.ring.owners_of(region);
         owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
     };
-    let term = coordinator
-        .steps
+    let term = steps
         .fences
         .term(region)
         .filter(|_| view.has_majority(region) || is_read && can_confirm());
     let Some(term) = term else {
-        return after_takeover(coordinator, view, region, task);
+        return after_takeover(steps, view, region, task);
     };
     if options.attempt.is_some_and(|attempt| attempt.term != term) {
         return Started::Done(resend::other_term(Some(term)));
@@ -177,74 +172,63 @@ pub fn start(
     if let Handler::Read(read) = task.spec.in_step()
         && !options.any_keys
     {
-        if asks_for_replicas(coordinator, view, region, &task) {
-            return start_unfenced(coordinator, view, region, task, Some(term));
+        if asks_for_replicas(steps, view, region, &task) {
+            return start_unfenced(steps, view, region, task, Some(term));
         }
         let has_one_key =
             task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
-        if has_one_key && !coordinator.steps.locks.is_busy(|| key_ids(&task)) {
-            if let Some(finished) = coordinator.reader.read_if_leased(view, region, &task, read) {
+        if has_one_key && !steps.locks.is_busy(|| key_ids(&task)) {
+            if let Some(finished) = steps.reader.read_if_leased(view, region, &task, read) {
                 return Started::Done(finished);
             }
             // If leases are enabled but not yet held, the read joins a round instead, which confirms the term once for all its
             // reads.
-            if !coordinator.leases.is_on() {
-                return read_confirmed(coordinator, view, region, task, term);
+            if !steps.leases.is_on() {
+                return read_confirmed(steps, view, region, task, term);
             }
         }
     }
-    start_locked(coordinator, view, region, task)
+    start_locked(steps, view, region, task)
 }
 
 /// Returns whether a read must query replicas, because it uses `REPORT` or an R above a majority.
-fn asks_for_replicas(
-    coordinator: &Coordinator,
-    view: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
+fn asks_for_replicas(steps: &StepEngine, view: &ClusterView, region: Region, task: &Task) -> bool {
     let owners = view.ring.owner_count(region);
-    task.quorum.report || coordinator.quorums.read(task, owners).replicas > owners / 2 + 1
+    task.quorum.report || steps.core.quorums.read(task, owners).replicas > owners / 2 + 1
 }
 
 /// Starts a task that locks its keys.
-fn start_locked(
-    coordinator: &Arc<Coordinator>,
-    view: &ClusterView,
-    region: Region,
-    task: Task,
-) -> Started {
-    let (keys, partitions) = (key_ids(&task), coordinator.replica.partitions());
+fn start_locked(steps: &StepRouter<'_>, view: &ClusterView, region: Region, task: Task) -> Started {
+    let (keys, partitions) = (key_ids(&task), steps.replica.partitions());
     let is_here = |key: &KeyId| {
         let other = key.region(partitions);
-        other == region
-            || view.has_majority(other) && coordinator.steps.fences.term(other).is_some()
+        other == region || view.has_majority(other) && steps.fences.term(other).is_some()
     };
     let spans = task.step.as_ref().is_some_and(|it| it.spans) || !keys.iter().all(is_here);
     match task.spec.in_step() {
         Handler::Read(_) if spans => {}
         Handler::Read(read) => {
-            if let Some(finished) = round::read_at_once(coordinator, view, &task, &keys, read) {
+            if let Some(finished) = round::read_at_once(steps, view, &task, &keys, read) {
                 return Started::Done(finished);
             }
         }
         _ => {
             let owners = view.ring.owner_count(region);
-            let need = coordinator.quorums.write(&task, owners);
+            let need = steps.core.quorums.write(&task, owners);
             if need.exceeds_majority(owners)
                 && let Err(why) = check_quorum(view, region, need)
             {
-                if view.has_majority(region) && coordinator.is_view_fresh() {
-                    return reroute(coordinator, task, Instant::now(), None);
+                if view.has_majority(region) && steps.core.is_view_fresh() {
+                    return reroute(steps, task, Instant::now(), None);
                 }
                 metrics::WRITE_QUORUM_FAILURES.increment();
                 return Started::Done(Finished::not_done(why));
             }
         }
     }
-    match Entered::admit(&coordinator.load, view, &task.args) {
-        Ok(entered) if spans => across::start(coordinator, region, task, Some(entered)),
-        Ok(entered) => round::submit(coordinator, view, region, task, keys, entered),
+    match Entered::admit(&steps.load, view, &task.args) {
+        Ok(entered) if spans => across::start(steps, region, task, Some(entered)),
+        Ok(entered) => round::submit(steps, view, region, task, keys, entered),
         Err(overloaded) => Started::Done(overloaded),
     }
 }
@@ -252,42 +236,48 @@ fn start_locked(
 /// Runs a quorum read without read leases, then asks the owners to confirm that this node's term is still the latest. Otherwise
 /// the read could miss a newer coordinator's write, because peers' responses omit intents that are not applied yet.
 fn read_confirmed(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
     mut task: Task,
     term: Term,
 ) -> Started {
-    let reading = coordinator.start_unfenced(view, region, task.clone());
-    let coordinator = coordinator.clone();
+    let reading = steps.start_unfenced(view, region, task.clone());
+    let steps = steps.owned();
     let began = Instant::now();
     Started::Later(Box::pin(async move {
-        let finished = coordinator.finish(reading).await;
+        let finished = steps.core.finish(reading).await;
         task.is_followed = false;
-        let is_confirmed = takeover::confirm(&coordinator, &[(region, term)]).await;
+        let is_confirmed = takeover::confirm(&steps, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
-            (true, true)
-                if !asks_for_replicas(&coordinator, &coordinator.view.load(), region, &task) =>
-            {
-                start_locked(&coordinator, &coordinator.view.load(), region, task)
+            (true, true) if !asks_for_replicas(&steps, &steps.core.view.load(), region, &task) => {
+                start_locked(&steps, &steps.core.view.load(), region, task)
             }
-            (true, false)
-                if !task.quorum.report && coordinator.reaper().has_to_reap(region, &task) =>
-            {
-                start_locked(&coordinator, &coordinator.view.load(), region, task)
+            (true, false) if !task.quorum.report && has_to_reap(&steps, region, &task) => {
+                start_locked(&steps, &steps.core.view.load(), region, task)
             }
             (true, _) => return finished,
-            (false, _) => reroute(&coordinator, task, began, None),
+            (false, _) => reroute(&steps, task, began, None),
         };
-        coordinator.finish(started).await
+        steps.core.finish(started).await
     }))
+}
+
+/// Returns whether a read must run as a step in order to delete expired data in its keys.
+fn has_to_reap(steps: &StepEngine, region: Region, task: &Task) -> bool {
+    let has_expired = |row: &Bytes| {
+        let cell = steps.replica.reader().cell(region, row);
+        cell.is_ok_and(|cell| has_expired_part(&cell, steps.core.env.now_ms()))
+    };
+    rows_of(region, task).iter().any(has_expired)
+        && steps.lost_copies.decides_expiry(&steps.core, region)
 }
 
 /// Starts a single-region task without an intent, once no step holds its keys. `term` is given only for a read, which afterwards
 /// checks that this node still coordinates under that term.
 fn start_unfenced(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
     mut task: Task,
@@ -297,31 +287,31 @@ fn start_unfenced(
     if options.attempt.is_some() {
         return Started::Done(resend::other_term(None));
     }
-    if options.any_keys && !coordinator.lies_in(region, &task) {
+    if options.any_keys && !steps.lies_in(region, &task) {
         return script::needs_more(task);
     }
-    let start = move |coordinator: &Arc<Coordinator>, view: &ClusterView, task| match term {
-        Some(term) => read_confirmed(coordinator, view, region, task, term),
-        None => coordinator.start_unfenced(view, region, task),
+    let start = move |steps: &StepRouter<'_>, view: &ClusterView, task| match term {
+        Some(term) => read_confirmed(steps, view, region, task, term),
+        None => steps.start_unfenced(view, region, task),
     };
     let (keys, mode) = (key_ids(&task), mode_of(&task));
-    if let Some(_guard) = coordinator.steps.locks.try_lock(&keys, mode) {
-        return start(coordinator, view, task);
+    if let Some(_guard) = steps.locks.try_lock(&keys, mode) {
+        return start(steps, view, task);
     }
     task.is_followed = false;
-    let deadline = task.deadline(coordinator, Instant::now());
-    let coordinator = coordinator.clone();
+    let deadline = task.deadline(&steps.core, Instant::now());
+    let steps = steps.owned();
     Started::Later(Box::pin(async move {
-        let Some(guard) = lock(&coordinator, keys, mode, deadline).await else {
+        let Some(guard) = lock(&steps, keys, mode, deadline).await else {
             return timed_out(&task, LOCKED);
         };
-        let turn = coordinator.steps.rerouted.turn_of(&task);
+        let turn = steps.rerouted.turn_of(&task);
         let started = match turn {
-            Some(turn) => reroute(&coordinator, task, Instant::now(), Some(turn)),
-            None => start(&coordinator, &coordinator.view.load(), task),
+            Some(turn) => reroute(&steps, task, Instant::now(), Some(turn)),
+            None => start(&steps, &steps.core.view.load(), task),
         };
         drop(guard);
-        coordinator.finish(started).await
+        steps.core.finish(started).await
     }))
 }
 
@@ -337,109 +327,90 @@ pub(super) fn mode_of(task: &Task) -> Mode {
 
 /// Waits for locks; `None` after the deadline.
 pub(crate) async fn lock(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     keys: KeyIds,
     mode: Mode,
     deadline: Instant,
 ) -> Option<Guard> {
-    if let Some(guard) = coordinator.steps.locks.try_lock(&keys, mode) {
+    if let Some(guard) = steps.locks.try_lock(&keys, mode) {
         return Some(guard);
     }
-    let granted = queue(coordinator, keys, mode);
-    coordinator
-        .progress
-        .timeout_at(None, deadline, granted)
-        .await
-        .ok()?
-        .ok()
+    let granted = queue(steps, keys, mode);
+    let in_time = steps.core.progress.timeout_at(None, deadline, granted);
+    in_time.await.ok()?.ok()
 }
 
-pub(super) fn queue(
-    coordinator: &Arc<Coordinator>,
-    keys: KeyIds,
-    mode: Mode,
-) -> oneshot::Receiver<Guard> {
+pub(super) fn queue(steps: &StepRouter<'_>, keys: KeyIds, mode: Mode) -> oneshot::Receiver<Guard> {
     metrics::STEP_WAITS.increment();
     let (turn, granted) = oneshot::channel();
-    round::enqueue(coordinator, Waiter::Turn(keys, mode, turn), false);
+    round::enqueue(steps, Waiter::Turn(keys, mode, turn), false);
     granted
 }
 
 /// Locks a key if it is free.
-pub(crate) fn try_lock(coordinator: &Coordinator, db: Db, key: &[u8]) -> Option<Guard> {
-    coordinator
-        .steps
+pub(crate) fn try_lock(steps: &StepEngine, db: Db, key: &[u8]) -> Option<Guard> {
+    steps
         .locks
         .try_lock(&[KeyId(db, Token::of(key))], Mode::Exclusive)
 }
 
 fn after_takeover(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     region: Region,
     mut task: Task,
 ) -> Started {
     task.is_followed = false;
-    let entered = match Entered::admit(&coordinator.load, view, &task.args) {
+    let entered = match Entered::admit(&steps.load, view, &task.args) {
         Ok(entered) => entered,
         Err(overloaded) => return Started::Done(overloaded),
     };
-    let (coordinator, began) = (coordinator.clone(), Instant::now());
+    let (steps, began) = (steps.owned(), Instant::now());
     Started::Later(Box::pin(async move {
-        let may_go_on = may_go_unfenced(
-            &coordinator,
-            region,
-            task.quorum,
-            mode_of(&task) == Mode::Shared,
-        );
-        let deadline = task.deadline(&coordinator, began);
-        let is_here = || matches!(coordinator.onwards(region, &task), Onwards::Here);
-        let waited =
-            takeover::await_fence(&coordinator, region, (deadline, !may_go_on), is_here).await;
+        let may_go_on =
+            may_go_unfenced(&steps, region, task.quorum, mode_of(&task) == Mode::Shared);
+        let deadline = task.deadline(&steps.core, began);
+        let is_here = || matches!(steps.core.onwards(region, &task), Onwards::Here);
+        let waited = takeover::await_fence(&steps, region, (deadline, !may_go_on), is_here).await;
         let mut entered = task.step_options().any_keys.then_some(entered);
         let is_read =
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
-            Ok(_) | Err(Unfenced::Moved) => reroute(&coordinator, task, began, None),
+            Ok(_) | Err(Unfenced::Moved) => reroute(&steps, task, began, None),
             Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timed_out(&task, NO_TAKEOVER);
             }
-            Err(_) if may_go_on && entered.is_some() && coordinator.view.load().has_steps() => {
-                across::start(&coordinator, region, task, entered.take())
+            Err(_) if may_go_on && entered.is_some() && steps.core.view.load().has_steps() => {
+                across::start(&steps, region, task, entered.take())
             }
-            Err(_) if may_go_on || is_read && reads_alone(&coordinator, region, &task) => {
-                start_unfenced(&coordinator, &coordinator.view.load(), region, task, None)
+            Err(_) if may_go_on || is_read && reads_alone(&steps, region, &task) => {
+                start_unfenced(&steps, &steps.core.view.load(), region, task, None)
             }
-            Err(_) => return no_majority(&coordinator, region, &task),
+            Err(_) => return no_majority(&steps, region, &task),
         };
         drop(entered);
-        coordinator.finish(started).await
+        steps.core.finish(started).await
     }))
 }
 
 /// Returns whether this node may serve a read from its own rows, without reaching a majority. R must be 1, and the region must
 /// have no pending intents. With more than two owners this node may have missed a step, so the client must also have requested R
 /// = 1 explicitly.
-fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
-    let owners = coordinator.view.load().ring.owner_count(region);
-    coordinator.quorums.read(task, owners).replicas == 1
+fn reads_alone(steps: &StepEngine, region: Region, task: &Task) -> bool {
+    let owners = steps.core.view.load().ring.owner_count(region);
+    steps.core.quorums.read(task, owners).replicas == 1
         && (owners <= 2 || task.quorum.read.is_some())
-        && coordinator
-            .replica
-            .intents()
-            .of(|it| it == region)
-            .1
-            .is_empty()
+        && steps.replica.intents().of(|it| it == region).1.is_empty()
 }
 
 /// Routes a task again after a try that had no effect. If `turn` is given, first waits for earlier pipelined writes to its keys.
 pub(super) fn reroute(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     mut task: Task,
     began: Instant,
     turn: Option<Turn>,
 ) -> Started {
-    let (coordinator, deadline) = (coordinator.clone(), task.deadline(coordinator, began));
+    let (steps, deadline) = (steps.owned(), task.deadline(&steps.core, began));
     let holds_turn = std::mem::take(&mut task.is_followed);
     let state = task.step_mut();
     (state.deadline, state.reroutes) = (Some(deadline), state.reroutes + 1);
@@ -451,12 +422,12 @@ pub(super) fn reroute(
         }
         let _turn = turn.filter(|_| holds_turn);
         if let Some(tried) = reroutes.checked_sub(3) {
-            if reroutes > MAX_REROUTES || is_overdue(&coordinator, deadline) {
+            if reroutes > MAX_REROUTES || is_overdue(&steps.core, deadline) {
                 return timed_out(&task, NO_TAKEOVER);
             }
-            coordinator.terms.step_back(tried).await;
+            steps.terms.step_back(tried).await;
         }
-        coordinator.run_streamed(task).await
+        steps.run_streamed(task).await
     }))
 }
 
@@ -464,12 +435,11 @@ pub(super) fn reroute(
 /// lock queue that orders them.
 #[inline]
 pub(crate) fn has_to_follow(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     view: &ClusterView,
     region: Region,
     task: &Task,
 ) -> bool {
-    let steps = &coordinator.steps;
     let joins_queue = || {
         view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
     };
@@ -483,22 +453,20 @@ pub(crate) fn has_to_follow(
 }
 
 /// Starts a task after the earlier pipelined writes to its keys. See [`has_to_follow`].
-pub(crate) fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
+pub(crate) fn follow(steps: &StepRouter<'_>, mut task: Task) -> Started {
     task.is_followed = false;
-    let (coordinator, began) = (coordinator.clone(), Instant::now());
+    let (steps, began) = (steps.owned(), Instant::now());
     Started::Later(Box::pin(async move {
-        let deadline = task.deadline(&coordinator, began);
-        if lock(&coordinator, key_ids(&task), Mode::Shared, deadline)
+        let deadline = task.deadline(&steps.core, began);
+        if lock(&steps, key_ids(&task), Mode::Shared, deadline)
             .await
             .is_none()
         {
             return timed_out(&task, LOCKED);
         }
-        let turn = coordinator.steps.rerouted.turn_of(&task);
+        let turn = steps.rerouted.turn_of(&task);
         task.step_mut().has_turn = true;
-        coordinator
-            .finish(reroute(&coordinator, task, began, turn))
-            .await
+        steps.core.finish(reroute(&steps, task, began, turn)).await
     }))
 }
 

@@ -1,10 +1,10 @@
 //! `FLUSHDB` and `FLUSHALL` as one step, for which each coordinator locks all its keys.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::StepEngine;
 use super::entry::{LOCKED, NO_TAKEOVER};
 use super::runner::{Ended, LockDeadline, Runner};
 use crate::base::id::{NodeId, Region};
@@ -16,29 +16,29 @@ use crate::model::Delta;
 use crate::model::intent::Part;
 use crate::peer::Action;
 use crate::replication::write::WriteError;
-use crate::replication::{Coordinator, Finished};
+use crate::replication::{Finished, StepRouter};
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
 /// the dots of the range tombstones.
 pub(crate) async fn clear(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
-    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
+    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
     // An overloaded owner may briefly be marked as down. If that aborts the first attempt to flush, later attempts wait until
     // this time for it to return.
     let mut patient_until = None;
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
-            let view = coordinator.view.load();
+            let view = steps.core.view.load();
             regions
                 .iter()
-                .partition(|region| is_fenced(coordinator, &view, **region))
+                .partition(|region| is_fenced(steps, &view, **region))
         };
         if fenced.is_empty() {
             return Ok(Vec::new());
         }
-        let why = match try_to_clear(coordinator, fenced, &mut deadline, patient_until).await {
+        let why = match try_to_clear(steps, fenced, &mut deadline, patient_until).await {
             Ok(dots) => {
                 *regions = unfenced;
                 return Ok(dots);
@@ -47,18 +47,18 @@ pub(crate) async fn clear(
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
-        patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(coordinator.timeout));
-        if !deadline.allows_retry(coordinator) {
+        patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(steps.core.timeout));
+        if !deadline.allows_retry(&steps.core) {
             return Err(Box::new(Finished::not_done(why)));
         }
-        coordinator.terms.step_back(4).await;
+        steps.terms.step_back(4).await;
     }
 }
 
 /// Returns whether the region can be flushed atomically in a step: W is a majority, and no stand-ins are needed.
-fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
-    let need = coordinator.quorums.write_all(region.db, owners);
+    let need = steps.core.quorums.write_all(region.db, owners);
     view.has_steps()
         && view.is_member(view.me)
         && need.replicas > owners / 2
@@ -67,7 +67,7 @@ fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> b
 
 /// Locks all keys at the coordinators of these regions, and records in `runner` which regions have ever been written.
 pub(super) async fn lock_all(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     runner: &mut Runner<'_>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
@@ -75,13 +75,13 @@ pub(super) async fn lock_all(
 ) -> Result<(), Ended> {
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
-        let view = coordinator.view.load();
+        let view = steps.core.view.load();
         let node = match view
             .coordinator(region.partition)
             .filter(|_| view.reaches_majority(region))
         {
             Some(node) => node,
-            None if coordinator.is_view_fresh() || Some(Instant::now()) < patient_until => {
+            None if steps.core.is_view_fresh() || Some(Instant::now()) < patient_until => {
                 return Err(Ended::Aborted);
             }
             None => return Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
@@ -106,13 +106,13 @@ pub(super) async fn lock_all(
 }
 
 async fn try_to_clear(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
     patient_until: Option<Instant>,
 ) -> Result<Vec<(Region, Dot)>, Ended> {
-    let mut runner = Runner::new(coordinator, Quorum::PLAIN);
-    lock_all(coordinator, &mut runner, regions, deadline, patient_until).await?;
+    let mut runner = Runner::new(steps, Quorum::PLAIN);
+    lock_all(steps, &mut runner, regions, deadline, patient_until).await?;
     let counts = runner
         .rows
         .regions

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
+use super::StepEngine;
 use super::entry::{self, LOCKED};
 use super::is_overdue;
 use super::locks::KeyIds;
@@ -13,56 +14,55 @@ use crate::base::id::{Db, Region};
 use crate::cluster::ClusterView;
 use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
-use crate::replication::{Coordinator, Started, Task};
+use crate::replication::{Started, StepRouter, Task};
 
 /// Returns whether steps may still be unfinished after the cluster has stopped using them, which it does when it shrinks to one
 /// node or gains a 0.2.0 member.
 #[inline]
-pub(crate) fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
-    !view.has_steps() && coordinator.steps.may_have_leftovers.load(Ordering::SeqCst)
+pub(crate) fn may_exist(steps: &StepEngine, view: &ClusterView) -> bool {
+    !view.has_steps() && steps.may_have_leftovers.load(Ordering::SeqCst)
 }
 
 /// Returns whether a task must wait for an unfinished atomic step, left over from before the cluster switched to unfenced writes.
 #[inline]
-pub(crate) fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
-    may_exist(coordinator, view) && task.db != Db::OWN && concern_task(coordinator, view, task)
+pub(crate) fn hold_up(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
+    may_exist(steps, view) && task.db != Db::OWN && concern_task(steps, view, task)
 }
 
 /// Returns whether `region` may still be changed by a step that was open when writes stopped using key locks, which happens when
 /// the cluster shrinks to one node or gains a 0.2.0 member.
-pub(crate) fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
-    may_exist(coordinator, view)
-        && (concern(coordinator, view, |it| it == region)
-            || coordinator.steps.locks.has_doubts_in(region))
+pub(crate) fn are_in(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
+    may_exist(steps, view)
+        && (concern(steps, view, |it| it == region) || steps.locks.has_doubts_in(region))
 }
 
 /// Starts a task once it is no longer [blocked](hold_up) by steps that were still running when atomic steps were disabled.
 pub fn wait(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     mut task: Task,
-    start: impl FnOnce(&Arc<Coordinator>, Task) -> Started + Send + 'static,
+    start: impl FnOnce(Task) -> Started + Send + 'static,
 ) -> Started {
     task.is_followed = false;
-    let deadline = task.deadline(coordinator, Instant::now());
-    let coordinator = coordinator.clone();
+    let deadline = task.deadline(&steps.core, Instant::now());
+    let steps = steps.owned();
     Started::Later(Box::pin(async move {
-        let is_blocked = || hold_up(&coordinator, &coordinator.view.load(), &task);
-        let is_late = || is_overdue(&coordinator, deadline);
-        let locks = &coordinator.steps.locks;
+        let is_blocked = || hold_up(&steps, &steps.core.view.load(), &task);
+        let is_late = || is_overdue(&steps.core, deadline);
+        let locks = &steps.locks;
         if !locks.wait_while(is_blocked, is_late).await {
             return entry::timed_out(&task, LOCKED);
         }
-        coordinator.finish(start(&coordinator, task)).await
+        steps.core.finish(start(task)).await
     }))
 }
 
-fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
-    let (locks, partitions) = (&coordinator.steps.locks, coordinator.replica.partitions());
+fn concern_task(steps: &StepEngine, view: &ClusterView, task: &Task) -> bool {
+    let (locks, partitions) = (&steps.locks, steps.replica.partitions());
     if script::is(task.spec) || transaction::has_scripts(task) || transaction::uses_all_keys(task) {
-        return concern(coordinator, view, |_| true) || locks.is_in_use();
+        return concern(steps, view, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);
-    concern(coordinator, view, |region| {
+    concern(steps, view, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
     }) || locks.is_busy(|| keys)
 }
@@ -70,16 +70,11 @@ fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> b
 /// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds
 /// key locks, or if a region selected by `is_meant` has an intent whose keys are not yet locked. Clears `may_have_leftovers` once
 /// no unfinished step remains.
-fn concern(
-    coordinator: &Coordinator,
-    view: &ClusterView,
-    is_meant: impl Fn(Region) -> bool,
-) -> bool {
-    let steps = &coordinator.steps;
+fn concern(steps: &StepEngine, view: &ClusterView, is_meant: impl Fn(Region) -> bool) -> bool {
     // Read the locks before the intents and rerouted commands. A step appears in those before it releases its locks, so the
     // opposite order could miss it.
     let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
-    let mut intents = coordinator.replica.intents().all();
+    let mut intents = steps.replica.intents().all();
     // Commands wait for leftover intents only in a one-node cluster. In a larger one, another coordinator's intent is merged with
     // later writes like any concurrent change.
     intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());

@@ -50,14 +50,47 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::time::{Duration, Instant};
 
-use super::{Coordinator, CoordinatorCore, Task};
+use super::blocking::waiting::Waiters;
+use super::large::Transfers;
+use super::lease::{GivenLeases, HeldLeases};
+use super::lost_copies::LostCopies;
+use super::pubsub::Publisher;
+use super::read::QuorumReader;
+use super::repair::sync::Syncs;
+use super::scripts::script::Scripts;
+use super::scripts::watched::Watched;
+use super::write::change::Evaluator;
+use super::write::fan_out::Replicator;
+use super::write::term::HeldTerms;
+use super::{CoordinatorCore, Task};
 use crate::base::timeouts::replication::{REPLIES_KEPT, REPLY_MARGIN, STEP};
 use crate::cluster::ClusterView;
+use crate::memory::Budget;
 use crate::model::Fault;
 use crate::model::intent::Intent;
 use crate::peer::StepOptions;
+use crate::replica::Replica;
 
-pub(crate) struct StepTables {
+/// The state of steps, and the components that they use. A function that may spawn a task or route a command takes a
+/// [`StepRouter`](super::StepRouter) instead.
+pub(crate) struct StepEngine {
+    core: Arc<CoordinatorCore>,
+    replica: Arc<Replica>,
+    load: Arc<Budget>,
+    behind: Arc<Budget>,
+    terms: Arc<HeldTerms>,
+    leases: Arc<HeldLeases>,
+    given_leases: Arc<GivenLeases>,
+    syncs: Arc<Syncs>,
+    transfers: Arc<Transfers>,
+    lost_copies: Arc<LostCopies>,
+    scripts: Arc<Scripts>,
+    watched: Arc<Watched>,
+    waiters: Arc<Waiters>,
+    reader: Arc<QuorumReader>,
+    evaluator: Arc<Evaluator>,
+    replicator: Arc<Replicator>,
+    publisher: Arc<Publisher>,
     locks: Arc<locks::Locks>,
     fences: takeover::Fences,
     ballots: ballot::Ballots,
@@ -72,9 +105,44 @@ pub(crate) struct StepTables {
     may_have_leftovers: AtomicBool,
 }
 
-impl StepTables {
-    pub(super) fn new(core: &Arc<CoordinatorCore>) -> StepTables {
-        StepTables {
+impl StepEngine {
+    #[expect(clippy::too_many_arguments)]
+    pub(super) fn new(
+        core: &Arc<CoordinatorCore>,
+        load: &Arc<Budget>,
+        behind: &Arc<Budget>,
+        terms: &Arc<HeldTerms>,
+        leases: &Arc<HeldLeases>,
+        given_leases: &Arc<GivenLeases>,
+        syncs: &Arc<Syncs>,
+        transfers: &Arc<Transfers>,
+        lost_copies: &Arc<LostCopies>,
+        scripts: &Arc<Scripts>,
+        watched: &Arc<Watched>,
+        waiters: &Arc<Waiters>,
+        reader: &Arc<QuorumReader>,
+        evaluator: &Arc<Evaluator>,
+        replicator: &Arc<Replicator>,
+        publisher: &Arc<Publisher>,
+    ) -> StepEngine {
+        StepEngine {
+            core: core.clone(),
+            replica: core.replica.clone(),
+            load: load.clone(),
+            behind: behind.clone(),
+            terms: terms.clone(),
+            leases: leases.clone(),
+            given_leases: given_leases.clone(),
+            syncs: syncs.clone(),
+            transfers: transfers.clone(),
+            lost_copies: lost_copies.clone(),
+            scripts: scripts.clone(),
+            watched: watched.clone(),
+            waiters: waiters.clone(),
+            reader: reader.clone(),
+            evaluator: evaluator.clone(),
+            replicator: replicator.clone(),
+            publisher: publisher.clone(),
             locks: locks::Locks::new(core.replica.partitions()),
             fences: takeover::Fences::new(core),
             ballots: Default::default(),
@@ -126,17 +194,13 @@ impl StepTables {
 }
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
-pub(crate) fn forget(
-    coordinator: &Coordinator,
-    intent: &Intent,
-    committed: bool,
-) -> Result<(), Fault> {
+pub(crate) fn forget(steps: &StepEngine, intent: &Intent, committed: bool) -> Result<(), Fault> {
     // Save the replies before removing the intent: a concurrent lookup of a lost reply checks intents first, then saved replies.
     if committed {
-        coordinator.steps.replies.keep(intent);
+        steps.replies.keep(intent);
     }
-    coordinator.replica.intents().remove(&intent.id)?;
-    coordinator.steps.locks.end_doubt(&intent.id);
+    steps.replica.intents().remove(&intent.id)?;
+    steps.locks.end_doubt(&intent.id);
     Ok(())
 }
 

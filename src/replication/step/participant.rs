@@ -5,7 +5,6 @@
 //! outcome itself.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, try_join_all};
@@ -31,7 +30,7 @@ use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
 use crate::replica::{Intake, Pinned};
 use crate::replication::vetted::Vetted;
 use crate::replication::write::WriteError;
-use crate::replication::{Coordinator, Finished};
+use crate::replication::{Finished, StepRouter};
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
@@ -43,7 +42,7 @@ type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>);
 
 struct Participant {
-    coordinator: Arc<Coordinator>,
+    steps: StepRouter<'static>,
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
     ballot: Option<Ballot>,
@@ -66,19 +65,14 @@ struct Participant {
 impl Participants {
     /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
     /// because the runner awaits each response before it sends another request.
-    pub(super) fn act(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        id: StepId,
-        action: Action,
-    ) -> Pending {
+    pub(super) fn act(&self, steps: &StepRouter<'_>, id: StepId, action: Action) -> Pending {
         let mut all = self.0.lock();
         if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
         {
             let (sender, requests) = mpsc::unbounded_channel();
             all.insert(id, sender);
             let participant = Participant {
-                coordinator: coordinator.clone(),
+                steps: steps.owned(),
                 ballot: None,
                 guard: None,
                 place: None,
@@ -89,7 +83,8 @@ impl Participants {
                 sloppy: Vec::new(),
                 pinned: Vec::new(),
             };
-            coordinator
+            steps
+                .core
                 .env
                 .spawn(Box::pin(participant.run(id, requests)));
         }
@@ -109,8 +104,8 @@ impl Participants {
 
 impl Participant {
     async fn run(mut self, id: StepId, mut requests: mpsc::UnboundedReceiver<ActionRequest>) {
-        let coordinator = self.coordinator.clone();
-        while let Some((action, answer)) = next_request(&coordinator, id, &mut requests).await {
+        let steps = self.steps.owned();
+        while let Some((action, answer)) = next_request(&steps, id, &mut requests).await {
             let is_last = matches!(
                 action,
                 Action::Commit { .. } | Action::Confirm | Action::Leave
@@ -129,7 +124,7 @@ impl Participant {
                 break;
             }
         }
-        coordinator.steps.participants.remove(id);
+        steps.participants.remove(id);
         if let Some(ballot) = &mut self.ballot
             && let Some(committed) = Box::pin(ballot.await_outcome()).await
         {
@@ -180,25 +175,25 @@ impl Participant {
         regions: &BTreeSet<Region>,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        let (coordinator, is_read) = (&self.coordinator, self.mode == Mode::Shared);
+        let (steps, is_read) = (&self.steps, self.mode == Mode::Shared);
         if regions
             .iter()
-            .any(|region| region.db == Db::OWN || !coordinator.replica.knows(*region))
+            .any(|region| region.db == Db::OWN || !steps.replica.knows(*region))
         {
             return Ok(false);
         }
         regions
             .iter()
-            .for_each(|region| _ = takeover::term_or_begin(coordinator, *region));
+            .for_each(|region| _ = takeover::term_or_begin(steps, *region));
         for &region in regions {
-            coordinator.scripts.running().wait_for(region).await?;
-            let term = match takeover::await_own_fence(coordinator, region, deadline).await {
+            steps.scripts.running().wait_for(region).await?;
+            let term = match takeover::await_own_fence(steps, region, deadline).await {
                 Ok(term) => term,
                 Err(Unfenced::NoMajority)
                     if self.mode != Mode::Everything
-                        && entry::may_go_unfenced(coordinator, region, self.quorum, is_read) =>
+                        && entry::may_go_unfenced(steps, region, self.quorum, is_read) =>
                 {
-                    self.pinned.extend(coordinator.syncs.pin(&[region]));
+                    self.pinned.extend(steps.syncs.pin(&[region]));
                     Term::NONE
                 }
                 Err(_) => return Ok(false),
@@ -212,7 +207,7 @@ impl Participant {
 
     /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `until` is set.
     async fn lock(&mut self, keys: &KeyIds, until: Option<Instant>) -> Option<StepResponse> {
-        let (coordinator, locks) = (&self.coordinator, &self.coordinator.steps.locks);
+        let (steps, locks) = (&self.steps, &self.steps.locks);
         if let Some(guard) = &mut self.guard {
             return (!guard.extend(keys)).then_some(StepResponse::Contended);
         }
@@ -223,15 +218,14 @@ impl Participant {
             let turns = locks.turns();
             let place = self
                 .place
-                .get_or_insert_with(|| entry::queue(coordinator, keys.clone(), self.mode));
+                .get_or_insert_with(|| entry::queue(steps, keys.clone(), self.mode));
             match timeout_at(deadline, place).await {
                 Ok(granted) => self.guard = granted.ok(),
                 // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
                 // behind an intent whose outcome cannot be determined.
                 Err(_)
                     if locks.turns() > turns && !self.has_doubts()
-                        || OutOfReach::find(coordinator)
-                            .allows_extension(self.terms.keys().copied()) =>
+                        || OutOfReach::find(steps).allows_extension(self.terms.keys().copied()) =>
                 {
                     return Some(StepResponse::Queued);
                 }
@@ -244,14 +238,14 @@ impl Participant {
     fn has_doubts(&self) -> bool {
         self.terms
             .keys()
-            .any(|region| self.coordinator.steps.locks.has_doubts_in(*region))
+            .any(|region| self.steps.locks.has_doubts_in(*region))
     }
 
     /// Releases the step's locks. A part that was written with a sloppy quorum, and is not applied here yet, may still arrive and
     /// update this node's counter shares. Later increments in its region therefore start new shares, so that they cannot conflict
     /// with it. See rule 3 (counters).
     fn unlock(&mut self) {
-        let replica = &self.coordinator.replica;
+        let replica = &self.steps.replica;
         for part in self
             .sloppy
             .drain(..)
@@ -267,7 +261,7 @@ impl Participant {
         let has_all = self
             .enter(
                 &regions.into_iter().collect(),
-                self.coordinator.call_deadline(),
+                self.steps.core.call_deadline(),
             )
             .await?;
         // Forget the terms that `enter` recorded, or the step could fail on a term change of its own making: taking over one
@@ -279,7 +273,7 @@ impl Participant {
     async fn lock_all(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
         let (mut regions, deadline) = (
             BTreeSet::from_iter(regions),
-            self.coordinator.call_deadline(),
+            self.steps.core.call_deadline(),
         );
         if !self.enter(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
@@ -290,14 +284,14 @@ impl Participant {
         if self.has_doubts() {
             return Ok(StepResponse::Contended);
         }
-        regions.retain(|region| !self.coordinator.replica.clock(*region).is_empty());
+        regions.retain(|region| !self.steps.replica.clock(*region).is_empty());
         Ok(self.response(&regions, Vec::new())?)
     }
 
     /// Locks the keys of the queries, and reads the requested rows.
     async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
-        let coordinator = self.coordinator.clone();
-        let (replica, deadline) = (&coordinator.replica, coordinator.call_deadline());
+        let steps = self.steps.owned();
+        let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
         let Some(keys) = queries
             .iter()
             .map(|it| KeyId::of_row(it.row()))
@@ -317,7 +311,7 @@ impl Participant {
         }
         let vetted = match self.merge_sloppy(queries).await {
             Ok(vetted) => vetted,
-            Err(_) if coordinator.is_view_fresh() => return Ok(StepResponse::Declined),
+            Err(_) if steps.core.is_view_fresh() => return Ok(StepResponse::Declined),
             Err(why) => return Ok(failed(Finished::not_done(why))),
         };
 
@@ -325,14 +319,14 @@ impl Participant {
         let _in_progress = regions
             .first()
             .filter(|_| is_large)
-            .map(|region| coordinator.begin_large(*region));
-        let (mut found, now) = (Vec::new(), coordinator.env.now_ms());
+            .map(|region| steps.core.begin_large(*region));
+        let (mut found, now) = (Vec::new(), steps.core.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
             let (region, head) = (
                 key.region(replica.partitions()),
                 RowKey::head_of(query.row()).unwrap_or_default(),
             );
-            coordinator
+            steps
                 .transfers
                 .await_keys(region, || KeySet::from_iter([key.1]))
                 .await;
@@ -355,7 +349,7 @@ impl Participant {
                 return Ok(StepResponse::Declined);
             }
             if matches!(query, Query::Row { row } if *row == head) {
-                let offset = coordinator.watched.digest_offset(&head);
+                let offset = steps.watched.digest_offset(&head);
                 found.extend((offset != 0).then(|| Found::DigestOffset {
                     head: head.clone(),
                     offset,
@@ -366,10 +360,7 @@ impl Participant {
             }
         }
         let reapable = regions.iter().filter(|region| {
-            !vetted.contains_key(region)
-                && coordinator
-                    .lost_copies
-                    .decides_expiry(&coordinator, **region)
+            !vetted.contains_key(region) && steps.lost_copies.decides_expiry(&steps.core, **region)
         });
         found.extend(reapable.map(|&region| Found::Reapable { region }));
         Ok(self.response(&regions, found)?)
@@ -381,11 +372,10 @@ impl Participant {
         &self,
         queries: &[Query],
     ) -> impl Future<Output = Result<BTreeMap<Region, Vetted>, WriteError>> {
-        let (coordinator, quorum, writes) =
-            (&self.coordinator, self.quorum, self.mode != Mode::Shared);
+        let (steps, quorum, writes) = (&self.steps, self.quorum, self.mode != Mode::Shared);
         let mut heads = BTreeMap::<Region, BTreeSet<Bytes>>::new();
         for row in queries.iter().map(Query::row) {
-            if let Some(region) = RowKey::region_of(row, coordinator.replica.partitions())
+            if let Some(region) = RowKey::region_of(row, steps.replica.partitions())
                 && self.terms.get(&region) == Some(&Term::NONE)
             {
                 heads
@@ -396,7 +386,7 @@ impl Participant {
         }
         let reading = heads.into_iter().map(move |(region, heads)| async move {
             let heads = Vec::from_iter(heads);
-            let merged = sloppy::merge_sloppy(coordinator, (region, &heads), quorum, writes);
+            let merged = sloppy::merge_sloppy(steps, (region, &heads), quorum, writes);
             Ok((region, merged.await?))
         });
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
@@ -412,7 +402,7 @@ impl Participant {
             .terms
             .iter()
             .filter(|(region, _)| regions.contains(region));
-        let evaluator = self.coordinator.replica.evaluator();
+        let evaluator = self.steps.replica.evaluator();
         let regions = terms.map(|(&at, &term)| Ok((at, (term, evaluator.reserve_dots(at, 0)?))));
         Ok(StepResponse::Read {
             regions: regions.collect::<Result<_, Fault>>()?,
@@ -427,10 +417,10 @@ impl Participant {
         counts: BTreeMap<Region, u64>,
         grows: bool,
     ) -> Result<StepResponse, CommandError> {
-        let (coordinator, replica) = (&self.coordinator, &self.coordinator.replica);
+        let (steps, replica) = (&self.steps, &self.steps.replica);
         let is_held = |(region, term): (&Region, &Term)| match *term {
-            Term::NONE => coordinator.may_give_dots(),
-            term => coordinator.steps.fences.term(*region) == Some(term),
+            Term::NONE => steps.core.may_give_dots(),
+            term => steps.fences.term(*region) == Some(term),
         };
         if !self.confirm(|region| !counts.contains_key(region)).await
             || !self.terms.iter().all(is_held)
@@ -456,7 +446,7 @@ impl Participant {
             }
         }
         (parts, self.sloppy) = parts.into_iter().partition(Part::is_fenced);
-        self.ballot = Some(Ballot::open(coordinator, parts));
+        self.ballot = Some(Ballot::open(steps, parts));
         Ok(StepResponse::Read {
             regions,
             found: Vec::new(),
@@ -464,7 +454,7 @@ impl Participant {
     }
 
     async fn prepare(&mut self, intents: Vec<Intent>) -> Result<StepResponse, CommandError> {
-        let is_reserved = |part: &Part| self.coordinator.steps.ballots.is_chosen(part).is_some();
+        let is_reserved = |part: &Part| self.steps.ballots.is_chosen(part).is_some();
         let Some(ballot) = self
             .ballot
             .as_mut()
@@ -487,43 +477,42 @@ impl Participant {
         ballot.conclude(true).await;
         self.unlock();
         let reached = ballot.reach(quorum).await;
-        self.coordinator.waiters.serve_heads(fed, blocking).await;
+        self.steps.waiters.serve_heads(fed, blocking).await;
         if self.mode == Mode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
-            self.coordinator.waiters.repair_queues().await;
+            self.steps.waiters.repair_queues().await;
         }
         reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
     }
 
     fn confirm(&self, is_meant: impl Fn(&Region) -> bool) -> impl Future<Output = bool> {
-        let coordinator = &self.coordinator;
+        let steps = &self.steps;
         let terms: Vec<_> = self
             .terms
             .iter()
             .filter(|it| *it.1 != Term::NONE && is_meant(it.0))
             .map(|it| (*it.0, *it.1))
             .collect();
-        async move { takeover::confirm(coordinator, &terms).await }
+        async move { takeover::confirm(steps, &terms).await }
     }
 }
 
 /// Waits for the runner's next request, and periodically asks the runner whether the step is still running. Returns `None` if it
 /// is not, or if the runner does not respond.
 async fn next_request(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     (runner, step): StepId,
     requests: &mut mpsc::UnboundedReceiver<ActionRequest>,
 ) -> Option<ActionRequest> {
     loop {
-        if let Ok(request) = timeout(LIVENESS_CHECK.of(coordinator.timeout), requests.recv()).await
-        {
+        if let Ok(request) = timeout(LIVENESS_CHECK.of(steps.core.timeout), requests.recv()).await {
             return request;
         }
         let asking = ask(
-            coordinator,
+            steps,
             runner,
             StepRequest::IsRunning { step },
-            coordinator.call_deadline(),
+            steps.core.call_deadline(),
         );
         tokio::select! {
             biased;

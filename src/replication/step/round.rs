@@ -2,7 +2,6 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
@@ -15,7 +14,7 @@ use super::ballot::{self, Ballot, Failure};
 use super::entry::{self, LOCKED};
 use super::locks::{Guard, KeyIds, Waiter};
 use super::verdict::OutOfReach;
-use super::{resend, takeover};
+use super::{StepEngine, resend, takeover};
 use crate::base::id::{Db, Partition, Region, Term};
 use crate::base::timeouts::replication::{STEP_POLL, URGENT_AFTER};
 use crate::cluster::ClusterView;
@@ -33,7 +32,7 @@ use crate::replication::load::Entered;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
-use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
+use crate::replication::{Finished, MANY_ARGUMENTS, Started, StepRouter, Task};
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
 const MOST: (usize, usize) = (128, 256 << 10);
@@ -124,7 +123,7 @@ impl From<Fault> for Dropped {
 
 /// Queues a task for a round.
 pub(super) fn submit(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     home: Region,
     mut task: Task,
@@ -134,10 +133,10 @@ pub(super) fn submit(
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
     // If clients are blocked on the key, the next pipelined command must wait until they have been served.
-    task.is_followed &= !coordinator.waiters.is_awaited(&task);
+    task.is_followed &= !steps.waiters.is_awaited(&task);
     let is_followed = task.is_followed;
     if is_followed {
-        coordinator.steps.rerouted.begin_followed();
+        steps.rerouted.begin_followed();
     }
     let is_internal =
         task.spec.name.starts_with('.') && !script::is(task.spec) && !transaction::is(task.spec);
@@ -148,7 +147,7 @@ pub(super) fn submit(
         task.step_options().one_database,
     );
     let job = Job {
-        class: (trace.is_none() && coordinator.steps.known_scripts.admits(&task)).then_some(class),
+        class: (trace.is_none() && steps.known_scripts.admits(&task)).then_some(class),
         has_script: script::is(task.spec) || transaction::has_scripts(&task),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
@@ -162,7 +161,7 @@ pub(super) fn submit(
         trace,
         done,
     };
-    enqueue(coordinator, Waiter::Job(Box::new(job)), false);
+    enqueue(steps, Waiter::Job(Box::new(job)), false);
     let finished = Box::pin(async move {
         match started.await {
             Ok(Started::Done(finished)) => finished,
@@ -178,20 +177,18 @@ pub(super) fn submit(
 }
 
 /// Queues a lock request, at the front if `first` is set.
-pub(super) fn enqueue(coordinator: &Arc<Coordinator>, waiter: Waiter, first: bool) {
-    if coordinator.steps.locks.enqueue(waiter, first) {
-        coordinator
-            .env
-            .spawn(Box::pin(dispatch(coordinator.clone())));
+pub(super) fn enqueue(steps: &StepRouter<'_>, waiter: Waiter, first: bool) {
+    if steps.locks.enqueue(waiter, first) {
+        steps.core.env.spawn(Box::pin(dispatch(steps.owned())));
     }
 }
 
 /// Hands out locks for as long as there are waiters.
-async fn dispatch(coordinator: Arc<Coordinator>) {
-    let locks = &coordinator.steps.locks;
+async fn dispatch(steps: StepRouter<'static>) {
+    let locks = &steps.locks;
+    let partitions = steps.replica.partitions();
     let busy = |job: &Job| {
-        let partitions = coordinator.replica.partitions();
-        coordinator
+        steps
             .scripts
             .running()
             .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
@@ -200,14 +197,13 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
         // Let other ready connections queue their commands first, so that they share a round.
         yield_now().await;
         let now = Instant::now();
-        let out_of_reach = OutOfReach::find(&coordinator);
+        let out_of_reach = OutOfReach::find(&steps);
         let is_late = |job: &Job| {
-            let partitions = coordinator.replica.partitions();
             now > job.began + STEP_POLL
-                && now >= job.task.deadline(&coordinator, job.began)
+                && now >= job.task.deadline(&steps.core, job.began)
                 && !out_of_reach.allows_extension(job.keys.iter().map(|key| key.region(partitions)))
         };
-        let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(coordinator.timeout);
+        let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(steps.core.timeout);
         let pass = locks.pass(is_urgent, |job| is_late(job) || busy(job).is_some());
         for (guard, turn) in pass.turns {
             drop(turn.send(guard));
@@ -215,15 +211,15 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
         for job in pass.expelled {
             let refusal =
                 busy(&job).map_or_else(|| entry::timed_out(&job.task, LOCKED), Finished::from);
-            job.end(&coordinator, Started::Done(refusal));
+            job.end(&steps, Started::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
-            Trace::within(trace, round.run(coordinator.clone()))
+            Trace::within(trace, round.run(steps.owned()))
         });
         // If this task is about to exit, it runs the last round itself, which saves waking a thread.
         let own = (!pass.goes_on).then(|| rounds.next_back());
-        rounds.for_each(|round| coordinator.env.spawn(round));
+        rounds.for_each(|round| steps.core.env.spawn(round));
         match own {
             Some(Some(round)) => return round.await,
             Some(None) => return,
@@ -236,23 +232,23 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
 /// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
 /// unlocked, and this node is the sole owner of their regions or holds read leases on them.
 pub(super) fn read_at_once(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     view: &ClusterView,
     task: &Task,
     keys: &KeyIds,
     read: fn(&Call, &mut View) -> Answer,
 ) -> Option<Finished> {
-    let is_busy = || coordinator.steps.locks.is_busy(|| keys.clone());
+    let is_busy = || steps.locks.is_busy(|| keys.clone());
     if task.call().reads_undeclared_keys() || transaction::sees(task.spec) || is_busy() {
         return None;
     }
     let regions: BTreeSet<Region> = keys
         .iter()
-        .map(|key| key.region(coordinator.replica.partitions()))
+        .map(|key| key.region(steps.replica.partitions()))
         .collect();
     let is_leased = |region: &Region| {
-        (view.is_sole(*region) || coordinator.leases.hold_and_renew(view, *region))
-            && coordinator.steps.fences.term(*region).is_some()
+        (view.is_sole(*region) || steps.leases.hold_and_renew(view, *region))
+            && steps.fences.term(*region).is_some()
     };
     let scope = StepScope {
         db: task.db,
@@ -260,14 +256,14 @@ pub(super) fn read_at_once(
         regions: regions.clone(),
         demand: Demand {
             keys: &|| keys.iter().map(|key| key.1).collect(),
-            length: task.length(&coordinator.replica),
+            length: task.length(&steps.replica),
             may_refuse: true,
         },
-        now: &|| coordinator.env.now_ms(),
+        now: &|| steps.core.env.now_ms(),
     };
     // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
     // applied, so this read cannot see half of a step.
-    let answer = coordinator.replica.evaluator().view_step(scope, |rows| {
+    let answer = steps.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| read(&task.call(), rows))
             .filter(|_| !rows.has_met_expired())
@@ -282,7 +278,7 @@ pub(super) fn read_at_once(
 /// Runs a read or write command on a draft. `Ok(Err(_))` is an ordinary error reply: the command's changes are rolled back, and
 /// the draft remains usable. After `Err(_)`, the whole draft must be discarded.
 pub(super) fn perform(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     task: &Task,
     draft: &mut Draft,
     noted: &mut Noted,
@@ -292,12 +288,12 @@ pub(super) fn perform(
     draft.editor().save();
     let answer = match task.spec.in_step() {
         Handler::Read(_) if transaction::sees(task.spec) => {
-            draft.read(|view| coordinator.watched.see(&call, view))
+            draft.read(|view| steps.watched.see(&call, view))
         }
         Handler::Read(read) => draft.read(|view| read(&call, view)),
-        Handler::Write(write) => coordinator.evaluator.unless_damaged(task.spec, || {
+        Handler::Write(write) => steps.evaluator.unless_damaged(task.spec, || {
             draft.in_database(task.db, |draft| {
-                coordinator
+                steps
                     .evaluator
                     .change_watched(&call, write, draft, noted, digest_offset)
             })
@@ -330,19 +326,19 @@ pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
 }
 
 impl Job {
-    fn end(self, coordinator: &Coordinator, started: Started) {
+    fn end(self, steps: &StepEngine, started: Started) {
         if self.task.is_followed {
-            coordinator.steps.rerouted.end_followed();
+            steps.rerouted.end_followed();
         }
         drop(self.done.send(started));
     }
 
     /// Routes the job's command again, to its current coordinator. Call this while its keys are still locked, so that later
     /// pipelined commands cannot overtake it.
-    fn reroute(self, coordinator: &Arc<Coordinator>) {
-        let turn = coordinator.steps.rerouted.turn_of(&self.task);
-        let started = entry::reroute(coordinator, self.task.clone(), self.began, turn);
-        self.end(coordinator, started);
+    fn reroute(self, steps: &StepRouter<'_>) {
+        let turn = steps.rerouted.turn_of(&self.task);
+        let started = entry::reroute(steps, self.task.clone(), self.began, turn);
+        self.end(steps, started);
     }
 
     fn may_run_under(&self, term: Term) -> bool {
@@ -354,15 +350,15 @@ impl Job {
 
     fn perform(
         &self,
-        coordinator: &Coordinator,
+        steps: &StepEngine,
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Result<Answer, CommandError> {
-        if let Err(late) = coordinator.evaluator.check_time(&self.task) {
+        if let Err(late) = steps.evaluator.check_time(&self.task) {
             return Ok(Err(late));
         }
-        perform(coordinator, &self.task, draft, noted, &|head| {
-            coordinator.watched.digest_offset(head)
+        perform(steps, &self.task, draft, noted, &|head| {
+            steps.watched.digest_offset(head)
         })
     }
 }
@@ -397,20 +393,20 @@ impl Round {
         self.jobs.push(job);
     }
 
-    async fn run(mut self, coordinator: Arc<Coordinator>) {
+    async fn run(mut self, steps: StepRouter<'static>) {
         trace::note(Step::Locked);
-        self.in_progress = note_if_large(&coordinator, &self.jobs);
+        self.in_progress = note_if_large(&steps, &self.jobs);
         let mut noted = Vec::new();
         while !self.jobs.is_empty() {
-            let dropped = match self.evaluate(&coordinator, &mut noted) {
+            let dropped = match self.evaluate(&steps, &mut noted) {
                 Ok((evaluated, deltas)) => {
-                    return self.commit(&coordinator, evaluated, deltas, noted).await;
+                    return self.commit(&steps, evaluated, deltas, noted).await;
                 }
                 Err(dropped) => dropped,
             };
             noted
                 .iter_mut()
-                .for_each(|noted| coordinator.evaluator.discard(noted));
+                .for_each(|noted| steps.evaluator.discard(noted));
             metrics::STEP_RESTARTS.increment();
             let (at, error) = match dropped {
                 Dropped::Job(at, error) => (at, error),
@@ -418,21 +414,21 @@ impl Round {
                 // Retry the jobs separately: a single one may fit in memory, or be a deletion, which a full disk still accepts.
                 Dropped::Fault(_) => {
                     self.jobs.iter_mut().for_each(|job| job.class = None);
-                    return self.start_over(&coordinator);
+                    return self.start_over(&steps);
                 }
-                Dropped::Contended => return self.start_over(&coordinator),
+                Dropped::Contended => return self.start_over(&steps),
             };
             self.jobs
                 .remove(at)
-                .end(&coordinator, Started::Done(error.into()));
+                .end(&steps, Started::Done(error.into()));
         }
     }
 
     /// Retries this round's commands. Those whose regions this node still coordinates return to the front of the lock queue; the
     /// others are routed again.
-    fn start_over(self, coordinator: &Arc<Coordinator>) {
-        let (steps, mut staying) = (&coordinator.steps, Vec::new());
-        let partitions = coordinator.replica.partitions();
+    fn start_over(self, steps: &StepRouter<'_>) {
+        let mut staying = Vec::new();
+        let partitions = steps.replica.partitions();
         let is_fenced = |key: &KeyId| steps.fences.term(key.region(partitions)).is_some();
         for mut job in self.jobs {
             let is_at_home = steps
@@ -440,23 +436,23 @@ impl Round {
                 .term(job.home)
                 .is_some_and(|term| job.may_run_under(term));
             if !is_at_home || steps.rerouted.holds_up(&job.task) {
-                job.reroute(coordinator);
+                job.reroute(steps);
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
             } else {
                 job.task.step_mut().spans = true;
-                job.reroute(coordinator);
+                job.reroute(steps);
             }
         }
         staying
             .into_iter()
             .rev()
-            .for_each(|job| enqueue(coordinator, Waiter::Job(job), true));
+            .for_each(|job| enqueue(steps, Waiter::Job(job), true));
     }
 
     fn evaluate(
         &mut self,
-        coordinator: &Coordinator,
+        steps: &StepEngine,
         noted: &mut Vec<Noted>,
     ) -> Result<(Evaluated, Vec<(Part, Delta)>), Dropped> {
         let Round {
@@ -465,25 +461,25 @@ impl Round {
             in_progress,
             ..
         } = self;
-        let (steps, replica) = (&coordinator.steps, &coordinator.replica);
+        let replica = &steps.replica;
         let named: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
         let regions = named.iter().map(|key| key.region(replica.partitions()));
         let keys = LazyCell::new(|| named.iter().map(|key| key.1).collect::<KeySet>());
         let (first, alone) = (&jobs[0].task, jobs.len() == 1);
         let scope = StepScope {
             db: first.db,
-            databases: first.reachable_databases(coordinator),
+            databases: first.reachable_databases(&steps.core),
             regions: regions.chain(jobs.iter().map(|job| job.home)).collect(),
             demand: Demand {
                 keys: &|| KeySet::clone(&keys),
                 length: if alone {
-                    first.length(&coordinator.replica)
+                    first.length(&steps.replica)
                 } else {
                     Length::Any
                 },
                 may_refuse: true,
             },
-            now: &|| coordinator.env.now_ms(),
+            now: &|| steps.core.env.now_ms(),
         };
         let prefetched = jobs
             .iter()
@@ -495,11 +491,11 @@ impl Round {
         let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
             let mut answers = Vec::with_capacity(jobs.len());
             for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
-                let performed = job.perform(coordinator, draft, noted);
+                let performed = job.perform(steps, draft, noted);
                 add_keys(&mut job.keys, &mut used.borrow_mut());
                 answers.push(performed.map_err(|error| Dropped::Job(at, error))?);
             }
-            *in_progress = note_if_large(coordinator, jobs);
+            *in_progress = note_if_large(steps, jobs);
             // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
             // term, so in the other order this round could see the new term but miss those locks.
             let terms = draft
@@ -518,11 +514,9 @@ impl Round {
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
                 return Err(Dropped::Contended);
             }
-            coordinator
-                .publisher
-                .reap_met(draft, &mut noted[0], |region| {
-                    coordinator.lost_copies.decides_expiry(coordinator, region)
-                })?;
+            steps.publisher.reap_met(draft, &mut noted[0], |region| {
+                steps.lost_copies.decides_expiry(&steps.core, region)
+            })?;
             Ok(Evaluated {
                 answers,
                 terms,
@@ -540,7 +534,7 @@ impl Round {
 
     async fn commit(
         self,
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         evaluated: Evaluated,
         deltas: Vec<(Part, Delta)>,
         mut noted: Vec<Noted>,
@@ -548,7 +542,7 @@ impl Round {
         let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
         let committed = if deltas.is_empty() {
             let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
-            takeover::confirm(coordinator, &terms)
+            takeover::confirm(steps, &terms)
                 .await
                 .then_some(None)
                 .ok_or(Failure::Aborted)
@@ -558,38 +552,30 @@ impl Round {
                 resend::put_reply(&job.task, answer, &mut replies);
             }
             let writer = self.jobs[0].task.quorum.writer;
-            ballot::commit(
-                coordinator,
-                deltas,
-                replies.freeze(),
-                self.jobs.len(),
-                writer,
-            )
-            .await
-            .map(Some)
+            ballot::commit(steps, deltas, replies.freeze(), self.jobs.len(), writer)
+                .await
+                .map(Some)
         };
         let failure = match committed {
             Ok(ballot) => {
                 noted
                     .into_iter()
-                    .for_each(|noted| coordinator.publisher.publish_noted(noted));
-                return self.reply(coordinator, evaluated, &parts, ballot).await;
+                    .for_each(|noted| steps.publisher.publish_noted(noted));
+                return self.reply(steps, evaluated, &parts, ballot).await;
             }
             Err(failure) => failure,
         };
         noted
             .iter_mut()
-            .for_each(|noted| coordinator.evaluator.discard(noted));
+            .for_each(|noted| steps.evaluator.discard(noted));
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
-                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(coordinator),
+                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(steps),
                 (Failure::Fault(fault), _) => job.end(
-                    coordinator,
+                    steps,
                     Started::Done(CommandError::from(fault.clone()).into()),
                 ),
-                (Failure::Unknown(why), _) => {
-                    job.end(coordinator, Started::Done(ballot::unknown(why)))
-                }
+                (Failure::Unknown(why), _) => job.end(steps, Started::Done(ballot::unknown(why))),
             }
         }
     }
@@ -597,7 +583,7 @@ impl Round {
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
     async fn reply(
         self,
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         evaluated: Evaluated,
         parts: &[Part],
         ballot: Option<Ballot>,
@@ -607,15 +593,15 @@ impl Round {
         metrics::LOCAL_STEPS.add(jobs.len() as u64);
         let copies = match ballot {
             Some(ballot) => ballot.reach(jobs[0].task.quorum).await,
-            None => Ok([coordinator.view.load().me].into_iter().collect()),
+            None => Ok([steps.core.view.load().me].into_iter().collect()),
         };
-        let partitions = coordinator.replica.partitions();
+        let partitions = steps.replica.partitions();
         for (job, answer) in jobs.into_iter().zip(evaluated.answers) {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
-            coordinator.steps.known_scripts.note(&job.task);
+            steps.known_scripts.note(&job.task);
             let mut finished = finished_with(&job.task, answer);
             if !writes {
-                job.end(coordinator, Started::Done(finished));
+                job.end(steps, Started::Done(finished));
                 continue;
             }
             let part_of = |key: &KeyId| {
@@ -638,17 +624,17 @@ impl Round {
             };
             let finished = match &copies {
                 Ok(nodes) if job.task.quorum.report => {
-                    let need = coordinator.quorums.write(
-                        &job.task,
-                        coordinator.view.load().ring.owner_count(job.home),
-                    );
-                    coordinator.reported(finished, job.home, need.replicas, nodes.iter().copied())
+                    let owners = steps.core.view.load().ring.owner_count(job.home);
+                    let need = steps.core.quorums.write(&job.task, owners);
+                    steps
+                        .core
+                        .reported(finished, job.home, need.replicas, nodes.iter().copied())
                 }
                 Ok(_) => finished,
                 Err(why) => ballot::unknown(why),
             };
             let mut started = Started::Done(finished);
-            if coordinator.waiters.queues().any() {
+            if steps.waiters.queues().any() {
                 // Select the keys whose blocked clients this command must wake. For a script, take all that the round changed,
                 // since it may have used a key that an earlier command loaded into the draft.
                 let is_own = |head: &&Bytes| {
@@ -657,19 +643,17 @@ impl Round {
                         || KeyId::of_row(head).as_ref() == job.keys.first()
                 };
                 let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
-                started = coordinator
-                    .waiters
-                    .serving_changed(&job.task, heads, started);
+                started = steps.waiters.serving_changed(&job.task, heads, started);
             }
-            job.end(coordinator, started);
+            job.end(steps, started);
         }
     }
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
-fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
+fn note_if_large(steps: &StepEngine, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
-    Some(coordinator.begin_large(large.home))
+    Some(steps.core.begin_large(large.home))
 }
 
 /// Adds the keys that a command accessed (`used`) to those that it must lock (`keys`), and clears `used`.

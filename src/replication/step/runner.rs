@@ -5,7 +5,6 @@
 //! all participants have prepared, whatever becomes of the runner.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -27,7 +26,7 @@ use crate::model::{Delta, RowKey};
 use crate::peer::{Action, StepRequest, StepResponse};
 use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
-use crate::replication::{Coordinator, CoordinatorCore, Finished};
+use crate::replication::{CoordinatorCore, Finished, StepRouter};
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
@@ -53,7 +52,7 @@ impl Running {
 
 /// One try at a step. When it is dropped, the participants release their locks.
 pub(super) struct Runner<'a> {
-    coordinator: &'a Arc<Coordinator>,
+    steps: &'a StepRouter<'a>,
     quorum: Quorum,
     pub(crate) number: u64,
     /// The rows received from the participants.
@@ -128,14 +127,14 @@ pub(super) struct Packed {
 }
 
 impl<'a> Runner<'a> {
-    pub(crate) fn new(coordinator: &'a Arc<Coordinator>, quorum: Quorum) -> Runner<'a> {
-        let number = coordinator.steps.next_number();
-        coordinator.steps.running.begin(number);
+    pub(crate) fn new(steps: &'a StepRouter<'a>, quorum: Quorum) -> Runner<'a> {
+        let number = steps.next_number();
+        steps.running.begin(number);
         Runner {
-            coordinator,
+            steps,
             quorum,
             number,
-            rows: RemoteRows::new(coordinator.replica.clone()),
+            rows: RemoteRows::new(steps.replica.clone()),
             coordinators: BTreeMap::new(),
             participants: BTreeSet::new(),
         }
@@ -178,9 +177,9 @@ impl<'a> Runner<'a> {
                     {
                         deadline.at = deadline
                             .at
-                            .max(Instant::now() + STEP.of(self.coordinator.timeout));
+                            .max(Instant::now() + STEP.of(self.steps.core.timeout));
                     }
-                    StepResponse::Queued if is_overdue(self.coordinator, deadline.at) => {
+                    StepResponse::Queued if is_overdue(&self.steps.core, deadline.at) => {
                         return Err(Ended::Contended);
                     }
                     StepResponse::Queued => {}
@@ -249,11 +248,11 @@ impl<'a> Runner<'a> {
                 .iter()
                 .find(|(home, _)| self.coordinators.get(home) == Some(&node));
             let own = own.map(|(_, replies)| replies.clone()).unwrap_or_default();
-            let intents = ballot::pack(self.coordinator, deltas, &fenced, &own)?;
+            let intents = ballot::pack(self.steps, deltas, &fenced, &own)?;
             let intents = intents.into_iter().map(|(intent, _)| intent).collect();
             prepares.push((node, Action::Prepare { intents }));
         }
-        let sloppy = SloppyParts::of(self.coordinator, sloppy, &fenced)?;
+        let sloppy = SloppyParts::of(self.steps, sloppy, &fenced)?;
         Ok(Packed {
             dots,
             fenced,
@@ -264,9 +263,9 @@ impl<'a> Runner<'a> {
 
     /// Sends the intents to the participants. The step has committed once this succeeds.
     pub(crate) async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
-        let coordinator = self.coordinator;
+        let steps = self.steps;
         if let Some(sloppy) = &packed.sloppy
-            && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
+            && let Err(why) = Box::pin(sloppy.store(steps, self.quorum)).await
         {
             // Storing the intent failed. If all regions of the step use sloppy quorums, the outcome is unknown: a node that did
             // store the intent may still apply it. Otherwise the step is aborted, because its other parts were never sent.
@@ -278,14 +277,8 @@ impl<'a> Runner<'a> {
         }
         if let Err(ended) = self.act(std::mem::take(&mut packed.prepares)).await {
             self.leave();
-            let deadline = Instant::now() + OUTCOME.of(coordinator.timeout);
-            match Box::pin(verdict::await_outcome(
-                coordinator,
-                &packed.fenced,
-                deadline,
-            ))
-            .await
-            {
+            let deadline = Instant::now() + OUTCOME.of(steps.core.timeout);
+            match Box::pin(verdict::await_outcome(steps, &packed.fenced, deadline)).await {
                 Some(true) => {}
                 Some(false) => return Err(ended),
                 None => return Err(Ended::with(ballot::unknown(&WriteError::NoMajority))),
@@ -303,14 +296,14 @@ impl<'a> Runner<'a> {
         fed: &[Bytes],
         blocking: bool,
     ) -> Result<(), Ended> {
-        let (coordinator, quorum, mut is_delivered) = (self.coordinator, self.quorum, true);
+        let (steps, quorum, mut is_delivered) = (self.steps, self.quorum, true);
         if let Some(sloppy) = &packed.sloppy {
             let participant = |region| self.coordinators.get(&region).copied();
-            is_delivered = Box::pin(sloppy.deliver(coordinator, participant, quorum)).await;
+            is_delivered = Box::pin(sloppy.deliver(steps, participant, quorum)).await;
         }
         let participants = std::mem::take(&mut self.participants);
         let action = |node: &NodeId| {
-            let region = |head: &Bytes| RowKey::region_of(head, coordinator.replica.partitions());
+            let region = |head: &Bytes| RowKey::region_of(head, steps.replica.partitions());
             let own = fed.iter().filter(|head| {
                 region(head).and_then(|it| self.coordinators.get(&it)) == Some(node)
             });
@@ -325,11 +318,12 @@ impl<'a> Runner<'a> {
         };
         let applied = self.act(participants.iter().map(action).collect()).await;
         let needs_more = |part: &Part| {
-            let owners = coordinator.view.load().ring.owner_count(part.region);
-            coordinator
+            let owners = steps.core.view.load().ring.owner_count(part.region);
+            let need = steps
+                .core
                 .quorums
-                .write_with(part.region.db, quorum, owners)
-                .exceeds_majority(owners)
+                .write_with(part.region.db, quorum, owners);
+            need.exceeds_majority(owners)
         };
         match &applied {
             Err(Ended::With(finished))
@@ -354,10 +348,10 @@ impl<'a> Runner<'a> {
         until: Option<Instant>,
     ) -> impl Future<Output = StepResponse> + use<'a> {
         ask(
-            self.coordinator,
+            self.steps,
             node,
             self.request(action),
-            until.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.coordinator.timeout)),
+            until.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.steps.core.timeout)),
         )
     }
 
@@ -388,16 +382,16 @@ impl<'a> Runner<'a> {
 
     fn request(&self, action: Action) -> StepRequest {
         StepRequest::Participate {
-            runner: self.coordinator.view.load().me,
+            runner: self.steps.core.view.load().me,
             step: self.number,
             action,
         }
     }
 
     fn leave(&mut self) {
-        self.coordinator.steps.running.end(self.number);
+        self.steps.running.end(self.number);
         for node in std::mem::take(&mut self.participants) {
-            drop(call(self.coordinator, node, self.request(Action::Leave)));
+            drop(call(self.steps, node, self.request(Action::Leave)));
         }
     }
 }

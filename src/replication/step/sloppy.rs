@@ -6,13 +6,13 @@
 //! idempotent.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
+use super::StepEngine;
 use super::acceptor;
 use super::calls::{self, ask, call};
 use crate::base::id::{NodeId, Region};
@@ -22,7 +22,7 @@ use crate::metrics;
 use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
-use crate::replication::Coordinator;
+use crate::replication::StepRouter;
 use crate::replication::vetted::Vetted;
 use crate::replication::write::fan_out::Nodes;
 use crate::replication::write::{WriteError, check_quorum};
@@ -38,7 +38,7 @@ pub(super) struct SloppyParts {
 impl SloppyParts {
     /// Packs the deltas of regions without a majority into one intent; `None` if there are no deltas.
     pub(crate) fn of(
-        coordinator: &Coordinator,
+        steps: &StepEngine,
         deltas: Vec<(Part, Delta)>,
         fenced: &[Part],
     ) -> Result<Option<SloppyParts>, Fault> {
@@ -46,7 +46,7 @@ impl SloppyParts {
         let Some((&id, further)) = parts.split_first() else {
             return Ok(None);
         };
-        let pieces = coordinator.replica.pages().pieces_of(&mut deltas)?;
+        let pieces = steps.replica.pages().pieces_of(&mut deltas)?;
         let intent = Intent {
             id,
             further: further.to_vec(),
@@ -54,11 +54,11 @@ impl SloppyParts {
             replies: Bytes::new(),
             pieces,
         };
-        Ok(Some(SloppyParts::new(coordinator, intent)))
+        Ok(Some(SloppyParts::new(steps, intent)))
     }
 
-    fn new(coordinator: &Coordinator, intent: Intent) -> SloppyParts {
-        let view = coordinator.view.load();
+    fn new(steps: &StepEngine, intent: Intent) -> SloppyParts {
+        let view = steps.core.view.load();
         let mut holders: Nodes = view
             .replica_slots(intent.id.region)
             .iter()
@@ -74,19 +74,20 @@ impl SloppyParts {
     /// parts.
     pub(crate) async fn store(
         &self,
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         quorum: Quorum,
     ) -> Result<(), WriteError> {
         let region = self.intent.id.region;
-        let owners = coordinator.view.load().ring.owner_count(region);
-        let need = coordinator
+        let owners = steps.core.view.load().ring.owner_count(region);
+        let need = steps
+            .core
             .quorums
             .write_with(region.db, quorum, owners)
             .replicas;
-        let deadline = coordinator.call_deadline();
+        let deadline = steps.core.call_deadline();
         let storing = self.holders.iter().map(|node| {
             let intent = self.intent.clone();
-            ask(coordinator, *node, StepRequest::Accept { intent }, deadline)
+            ask(steps, *node, StepRequest::Accept { intent }, deadline)
         });
         let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
         while have < need {
@@ -102,7 +103,7 @@ impl SloppyParts {
     /// Delivers each part to the `receiver` for its region. Returns whether all have reached `quorum`.
     pub(crate) async fn deliver(
         &self,
-        coordinator: &Arc<Coordinator>,
+        steps: &StepRouter<'_>,
         receiver: impl Fn(Region) -> Option<NodeId>,
         quorum: Quorum,
     ) -> bool {
@@ -113,66 +114,58 @@ impl SloppyParts {
                 .or_default()
                 .push(part.region);
         }
-        let deadline = Instant::now() + NESTED_CALL.of(coordinator.timeout);
+        let deadline = Instant::now() + NESTED_CALL.of(steps.core.timeout);
         let answers = by_node.into_iter().map(|(node, regions)| async move {
             let request = StepRequest::Deliver {
                 intent: intent.clone(),
                 regions,
                 quorum,
             };
-            Some(ask(coordinator, node?, request, deadline).await)
+            Some(ask(steps, node?, request, deadline).await)
         });
         let is_delivered = join_all(answers)
             .await
             .iter()
             .all(|answer| matches!(answer, Some(StepResponse::Done)));
         for node in self.holders.iter().filter(|_| is_delivered) {
-            drop(call(
-                coordinator,
-                *node,
-                StepRequest::Delivered { id: intent.id },
-            ));
+            drop(call(steps, *node, StepRequest::Delivered { id: intent.id }));
         }
         is_delivered
     }
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
-    let parts = SloppyParts::new(coordinator, intent.clone());
-    let receiver = |region: Region| coordinator.view.load().coordinator(region.partition);
-    parts.store(coordinator, Quorum::PLAIN).await.is_ok()
-        && parts.deliver(coordinator, receiver, Quorum::PLAIN).await
+pub(crate) async fn finish(steps: &StepRouter<'_>, intent: &Intent) -> bool {
+    let parts = SloppyParts::new(steps, intent.clone());
+    let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
+    parts.store(steps, Quorum::PLAIN).await.is_ok()
+        && parts.deliver(steps, receiver, Quorum::PLAIN).await
 }
 
 /// Applies a committed intent's deltas, and replicates them to a sloppy quorum ([`StepRequest::Deliver`]).
 pub(super) async fn receive(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     intent: &Intent,
     regions: &[Region],
     quorum: Quorum,
 ) -> Result<(), WriteError> {
-    let mut deltas = calls::deltas_of(coordinator, intent).await?;
+    let mut deltas = calls::deltas_of(steps, intent).await?;
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
     // Ownership changes wait until this reference to the cluster view is dropped.
-    let (view, _pinned) = (
-        coordinator.view.load_full(),
-        coordinator.syncs.pin(&regions),
-    );
+    let (view, _pinned) = (steps.core.view.load_full(), steps.syncs.pin(&regions));
     for delta in &mut deltas {
-        acceptor::drop_overtaken_patches(&coordinator.replica, delta);
+        acceptor::drop_overtaken_patches(&steps.replica, delta);
     }
-    acceptor::apply(coordinator, &deltas, None).await?;
+    acceptor::apply(steps, &deltas, None).await?;
     let mut copies = Vec::new();
     for delta in deltas {
         let region = delta.region;
-        let need = coordinator
-            .quorums
-            .write_with(region.db, quorum, view.ring.owner_count(region));
+        let owners = view.ring.owner_count(region);
+        let need = steps.core.quorums.write_with(region.db, quorum, owners);
         // Check that a quorum is reachable before sending the delta. Otherwise each failed retry would store more hints.
         check_quorum(&view, region, need)?;
-        copies.push(coordinator.replicator.copy_to_quorum(delta, need));
+        copies.push(steps.replicator.copy_to_quorum(delta, need));
     }
     join_all(copies)
         .await
@@ -182,27 +175,27 @@ pub(super) async fn receive(
 
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
 pub(super) async fn merge_sloppy(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     (region, heads): (Region, &[Bytes]),
     quorum: Quorum,
     writes: bool,
 ) -> Result<Vetted, WriteError> {
-    let (view, quorums) = (coordinator.view.load_full(), &coordinator.quorums);
+    let (view, quorums) = (steps.core.view.load_full(), &steps.core.quorums);
     let owners = view.ring.owner_count(region);
     let (_, mut asking) =
-        coordinator
+        steps
             .reader
             .to_read(&view, region, quorums.read_with(region.db, quorum, owners));
     if writes {
         let need = quorums.write_with(region.db, quorum, owners);
         check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
-        let others = coordinator
+        let others = steps
             .terms
             .others_to_read(region, quorums.write_of(region.db).into());
         asking.others = others.min(asking.candidates.len());
     }
-    let (responders, vetted) = coordinator
+    let (responders, vetted) = steps
         .reader
         .merge_from_peers(region, heads, &asking)
         .await?;

@@ -2,7 +2,6 @@
 //! coordinators](super::across).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
@@ -16,46 +15,53 @@ use crate::base::timeouts::replication::LOCK_ALL;
 use crate::commands::CommandError;
 use crate::commands::generic::swap::too_large;
 use crate::model::{Fault, RowKey};
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::multi_key::scan::KeyScanner;
+use crate::replication::{Finished, StepRouter, Task};
 
 /// The number of regions scanned concurrently, and the keys per page.
 const LISTED_AT_ONCE: (usize, u32) = (32, 1_000);
 
-pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> Finished {
+pub async fn run(
+    steps: &StepRouter<'_>,
+    scanner: KeyScanner<'_>,
+    task: &Task,
+    dbs: [Db; 2],
+) -> Finished {
     // A node without peers first tries `SWAPDB` as a local step, and calls this function only if that ran out of memory. Report
     // that error.
-    if coordinator.view.load().is_sole_everywhere() {
+    if steps.core.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }
-    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
-    while coordinator.view.load().has_steps() {
-        let why = match try_to_swap(coordinator, task, dbs, &mut deadline).await {
+    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
+    while steps.core.view.load().has_steps() {
+        let why = match try_to_swap(steps, scanner, task, dbs, &mut deadline).await {
             Ok(finished) => return finished,
             Err(Ended::With(finished)) => return *finished,
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
-        if !deadline.allows_retry(coordinator) {
+        if !deadline.allows_retry(&steps.core) {
             return Finished::not_done(why);
         }
-        coordinator.terms.step_back(4).await;
+        steps.terms.step_back(4).await;
     }
     Finished::not_done("SWAPDB needs all members to be newer than 0.2.0")
 }
 
 async fn try_to_swap(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
+    scanner: KeyScanner<'_>,
     task: &Task,
     dbs: [Db; 2],
     deadline: &mut LockDeadline,
 ) -> Result<Finished, Ended> {
-    let mut runner = Runner::new(coordinator, task.quorum);
-    let partitions = coordinator.replica.partitions();
+    let mut runner = Runner::new(steps, task.quorum);
+    let partitions = steps.replica.partitions();
     let regions: Vec<Region> = partitions
         .iter()
         .flat_map(|partition| dbs.map(|db| Region { db, partition }))
         .collect();
-    flush::lock_all(coordinator, &mut runner, regions, deadline, None).await?;
+    flush::lock_all(steps, &mut runner, regions, deadline, None).await?;
 
     runner.rows.listed.extend(dbs.map(|db| (db, Vec::new())));
     let written = runner
@@ -69,9 +75,7 @@ async fn try_to_swap(
         let pages: Vec<_> = asked
             .iter()
             .map(|&(node, region, from)| {
-                coordinator
-                    .scanner()
-                    .page_at(node, region, from, (LISTED_AT_ONCE.1, None))
+                scanner.page_at(node, region, from, (LISTED_AT_ONCE.1, None))
             })
             .collect();
         let pages = try_join_all(pages).await.map_err(|_| Ended::Aborted)?;
@@ -86,5 +90,5 @@ async fn try_to_swap(
             return Err(too_large().into());
         }
     }
-    across::run_locked(coordinator, runner, task, heads).await
+    across::run_locked(steps, runner, task, heads).await
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::calls::{self, ask};
 use super::verdict::OutOfReach;
-use super::{acceptor, is_overdue, leftovers};
+use super::{StepEngine, acceptor, is_overdue, leftovers};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
 use crate::cluster::{ClusterView, STEPS};
@@ -32,7 +32,7 @@ use crate::replica::Intake;
 use crate::replication::repair::throttle::Work;
 use crate::replication::trace::{self, Step};
 use crate::replication::write::fan_out::Nodes;
-use crate::replication::{Coordinator, CoordinatorCore};
+use crate::replication::{CoordinatorCore, StepRouter};
 
 /// The number of regions pulled from one peer concurrently.
 const SIDE_BY_SIDE: usize = 16;
@@ -131,34 +131,34 @@ impl Fences {
 }
 
 /// Returns whether this node could take a region over now.
-fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     region.db != Db::OWN
         && view.owns_region(region)
         && view.counts(view.me)
         && view.has_majority(region)
-        && coordinator.replica.intake().takes(Intake::Removals)
+        && steps.replica.intake().takes(Intake::Removals)
 }
 
 /// Waits until this node has taken over a region as coordinator, retrying while `is_wanted` is true. Fails if no majority of
 /// owners is available, unless `insists` is set and the cluster view has only just changed.
 pub(super) async fn await_fence(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     region: Region,
     (deadline, insists): (Instant, bool),
     is_wanted: impl Fn() -> bool,
 ) -> Result<Term, Unfenced> {
-    let (fences, mut has_begun) = (&coordinator.steps.fences, false);
+    let (fences, mut has_begun) = (&steps.fences, false);
     loop {
         let mut ended = pin!(fences.ended.notified());
         ended.as_mut().enable();
         {
-            let view = coordinator.view.load();
+            let view = steps.core.view.load();
             match fences.term(region) {
                 Some(term) if view.has_majority(region) => return Ok(term),
                 _ if !is_wanted() => return Err(Unfenced::Moved),
-                _ if is_overdue(coordinator, deadline) => return Err(Unfenced::Late),
-                _ if is_possible(coordinator, &view, region) => begin(coordinator, &view, region),
-                _ if insists && coordinator.is_view_fresh() => {}
+                _ if is_overdue(&steps.core, deadline) => return Err(Unfenced::Late),
+                _ if is_possible(steps, &view, region) => begin(steps, &view, region),
+                _ if insists && steps.core.is_view_fresh() => {}
                 // This node coordinates only until a live owner becomes ready. A majority is reachable, so keep waiting instead
                 // of failing.
                 _ if view.is_proxy(region) && view.has_majority(region) => {}
@@ -174,39 +174,36 @@ pub(super) async fn await_fence(
 
 /// Waits until this node has [taken over](await_fence) a region. Gives up if its view names another coordinator.
 pub(super) async fn await_own_fence(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     region: Region,
     deadline: Instant,
 ) -> Result<Term, Unfenced> {
-    let is_own = || {
-        coordinator.view.load().coordinator(region.partition) == Some(coordinator.steps.fences.me)
-    };
-    await_fence(coordinator, region, (deadline, false), is_own).await
+    let is_own = || steps.core.view.load().coordinator(region.partition) == Some(steps.fences.me);
+    await_fence(steps, region, (deadline, false), is_own).await
 }
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
 /// timeout.
-pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
-    let deadline = Instant::now() + STEP.of(coordinator.timeout);
-    let locks = &coordinator.steps.locks;
-    let has_leftovers = |at: &Region| leftovers::are_in(coordinator, &coordinator.view.load(), *at);
+pub(crate) async fn await_settled(steps: &StepRouter<'_>, regions: &[Region]) -> bool {
+    let deadline = Instant::now() + STEP.of(steps.core.timeout);
+    let locks = &steps.locks;
+    let has_leftovers = |at: &Region| leftovers::are_in(steps, &steps.core.view.load(), *at);
     let is_blocked = || regions.iter().any(has_leftovers);
-    let is_late = || is_overdue(coordinator, deadline);
+    let is_late = || is_overdue(&steps.core, deadline);
     if !locks.wait_while(is_blocked, is_late).await {
         return false;
     }
-    if !coordinator.view.load().has_steps() {
+    if !steps.core.view.load().has_steps() {
         return true;
     }
     regions
         .iter()
-        .for_each(|region| _ = term_or_begin(coordinator, *region));
+        .for_each(|region| _ = term_or_begin(steps, *region));
     for region in regions {
-        let fenced = await_own_fence(coordinator, *region, deadline).await;
+        let fenced = await_own_fence(steps, *region, deadline).await;
         let is_blocked = || fenced.is_ok() && locks.has_doubts_in(*region);
-        let is_late = || {
-            Instant::now() >= deadline && !OutOfReach::find(coordinator).allows_extension([*region])
-        };
+        let is_late =
+            || Instant::now() >= deadline && !OutOfReach::find(steps).allows_extension([*region]);
         if fenced == Err(Unfenced::Late) || !locks.wait_while(is_blocked, is_late).await {
             return false;
         }
@@ -216,55 +213,49 @@ pub(crate) async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Reg
 
 /// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this
 /// node is the region's coordinator.
-pub(crate) fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
-    let (term, view) = (
-        coordinator.steps.fences.term(region),
-        coordinator.view.load(),
-    );
+pub(crate) fn term_or_begin(steps: &StepRouter<'_>, region: Region) -> Option<Term> {
+    let (term, view) = (steps.fences.term(region), steps.core.view.load());
     if term.is_none()
         && view.coordinator(region.partition) == Some(view.me)
-        && is_possible(coordinator, &view, region)
+        && is_possible(steps, &view, region)
     {
-        begin(coordinator, &view, region);
+        begin(steps, &view, region);
     }
     term
 }
 
 /// Confirms, by leases or by asking owners, that no later coordinator had committed anything in these regions before this call.
-pub(crate) async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> bool {
-    let view = coordinator.view.load_full();
+pub(crate) async fn confirm(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
+    let view = steps.core.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
         // Ask enough peers that, together with this node, they include a member of every majority that could have granted a later
         // term.
         let others = view.ring.owner_count(region).saturating_sub(1) / 2;
-        if others > 0 && !coordinator.leases.hold_and_renew(&view, region) {
+        if others > 0 && !steps.leases.hold_and_renew(&view, region) {
             unleased.insert((region.partition, others), (region, term, others));
         }
     }
     let unleased: Vec<_> = unleased.into_values().collect();
-    (unleased.is_empty()
-        || Box::pin(coordinator.terms.outlived(&unleased))
-            .await
-            .is_empty())
+    (unleased.is_empty() || Box::pin(steps.terms.outlived(&unleased)).await.is_empty())
         && terms
             .iter()
-            .all(|(region, term)| coordinator.steps.fences.term(*region) == Some(*term))
+            .all(|(region, term)| steps.fences.term(*region) == Some(*term))
 }
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
-pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
+pub(super) async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
     // Refuse while a script runs in the region. A new term would abort the script, and it may be the forwarded command whose
     // outcome the requesting peer awaits.
-    if coordinator.scripts.running().holding(region).is_some() {
+    if steps.scripts.running().holding(region).is_some() {
         return false;
     }
-    coordinator.terms.adopt(region.partition, term);
-    coordinator.steps.fences.resign(region, term);
+    steps.terms.adopt(region.partition, term);
+    steps.fences.resign(region, term);
     let fenced = await_own_fence(
-        coordinator,
+        steps,
         region,
-        Instant::now() + FENCE_FOR_PEER.of(coordinator.timeout),
+        Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
     )
     .await;
     fenced.is_ok_and(|own| own > term)
@@ -272,42 +263,41 @@ pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, te
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
 pub(crate) async fn inherit(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     peer: NodeId,
     partitions: &[Partition],
 ) -> bool {
-    if !coordinator.view.load().can(peer, STEPS) {
+    if !steps.core.view.load().can(peer, STEPS) {
         return true;
     }
     let claims = partitions
         .iter()
         .map(|partition| (*partition, Term::NONE))
         .collect();
-    gather(coordinator, peer, None, claims).await.is_some()
-        && coordinator.await_stored().await.is_ok()
+    gather(steps, peer, None, claims).await.is_some() && steps.core.await_stored().await.is_ok()
 }
 
 /// Waits asynchronously while a slow script or a long command holds a region.
-pub(super) async fn await_region(coordinator: &Coordinator, region: Region) {
-    coordinator.scripts.running().until_released(region).await;
-    coordinator.transfers.await_keys(region, KeySet::all).await;
+pub(super) async fn await_region(steps: &StepEngine, region: Region) {
+    steps.scripts.running().until_released(region).await;
+    steps.transfers.await_keys(region, KeySet::all).await;
 }
 
-fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
+fn begin(steps: &StepRouter<'_>, view: &ClusterView, region: Region) {
     let group = (region.db, view.group(region.partition));
-    if !coordinator.may_give_dots()
-        || coordinator.given_leases.may_have_forgotten()
-        || !coordinator.steps.fences.in_progress.lock().insert(group)
+    if !steps.core.may_give_dots()
+        || steps.given_leases.may_have_forgotten()
+        || !steps.fences.in_progress.lock().insert(group)
     {
         return;
     }
-    let coordinator = coordinator.clone();
-    coordinator.env.clone().spawn(Box::pin(async move {
-        let fences = &coordinator.steps.fences;
-        if take_over(&coordinator, region).await.is_none() {
+    let steps = steps.owned();
+    steps.core.env.clone().spawn(Box::pin(async move {
+        let fences = &steps.fences;
+        if take_over(&steps, region).await.is_none() {
             // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
-            coordinator.terms.step_back(4).await;
+            steps.terms.step_back(4).await;
         }
         fences.in_progress.lock().remove(&group);
         fences.ended.notify_waiters();
@@ -316,9 +306,9 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
 
 /// Claims a term for the region `wanted` and fences it. Also does so for the other regions of that database that this node
 /// coordinates, that have the same owners, and that still need a fence.
-async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()> {
-    let (view, actor) = (coordinator.view.load_full(), coordinator.replica.actor());
-    let (fences, log) = (&coordinator.steps.fences, coordinator.replica.intents());
+async fn take_over(steps: &StepRouter<'_>, wanted: Region) -> Option<()> {
+    let (view, actor) = (steps.core.view.load_full(), steps.replica.actor());
+    let (fences, log) = (&steps.fences, steps.replica.intents());
     let region = |partition| Region {
         partition,
         ..wanted
@@ -328,7 +318,7 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
             || view.coordinator(*at) == Some(view.me)
                 && view.group(*at) == view.group(wanted.partition))
             && fences.term(region(*at)).is_none()
-            && coordinator.scripts.running().holding(region(*at)).is_none()
+            && steps.scripts.running().holding(region(*at)).is_none()
     };
     // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
     // which parts are accepted.
@@ -345,21 +335,21 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
         .filter(is_due)
         .map(spent)
         .collect();
-    let claims = coordinator.terms.claim_after(&spent).await;
+    let claims = steps.terms.claim_after(&spent).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
     // owners lack.
-    coordinator.lost_copies.doubt();
-    let terms = gather_from_majority(coordinator, &view, wanted, claims).await;
-    let (decided, intents) = decide(coordinator, terms).await;
+    steps.lost_copies.doubt();
+    let terms = gather_from_majority(steps, &view, wanted, claims).await;
+    let (decided, intents) = decide(steps, terms).await;
     decided.first()?;
-    store_on_majority(coordinator, &view, wanted, &decided, &intents).await?;
+    store_on_majority(steps, &view, wanted, &decided, &intents).await?;
     for intent in &intents {
-        lock_keys_of(coordinator, intent).await;
+        lock_keys_of(steps, intent).await;
     }
-    let is_same = coordinator.replica.actor() == actor
-        && is_possible(coordinator, &coordinator.view.load(), wanted);
+    let is_same =
+        steps.replica.actor() == actor && is_possible(steps, &steps.core.view.load(), wanted);
     for (region, fence) in decided.iter().filter(|_| is_same) {
         fences
             .place(*region)?
@@ -373,23 +363,23 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
 
 /// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
 async fn gather_from_majority(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     wanted: Region,
     claims: Vec<(Partition, Term)>,
 ) -> BTreeMap<Region, Term> {
     let claims = &claims;
     let pull = |peer| async move {
-        let gathered = gather(coordinator, peer, Some(wanted.db), claims.clone())
+        let gathered = gather(steps, peer, Some(wanted.db), claims.clone())
             .await
             .filter(|it| it.votes)?;
         let pulls = gathered
             .digests
             .into_iter()
             .map(|(region, digest)| async move {
-                await_region(coordinator, region).await;
-                let has_all = coordinator.replica.reclaimer().digest(region) == digest
-                    || coordinator
+                await_region(steps, region).await;
+                let has_all = steps.replica.reclaimer().digest(region) == digest
+                    || steps
                         .syncs
                         .sync_region(peer, region, Work::CatchUp)
                         .await
@@ -432,27 +422,27 @@ async fn gather_from_majority(
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
 async fn gather(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     peer: NodeId,
     db: Option<Db>,
     claims: Vec<(Partition, Term)>,
 ) -> Option<Gathered> {
-    let replica = &coordinator.replica;
+    let replica = &steps.replica;
     let request = StepRequest::Gather { db, claims };
-    let response = ask(coordinator, peer, request, coordinator.call_deadline()).await;
-    calls::is_deposed(coordinator, &response);
+    let response = ask(steps, peer, request, steps.core.call_deadline()).await;
+    calls::is_deposed(steps, &response);
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
     };
     let is_valid = gathered
         .intents
         .iter()
-        .all(|intent| acceptor::is_valid(coordinator, intent))
+        .all(|intent| acceptor::is_valid(steps, intent))
         && gathered
             .digests
             .iter()
             .all(|(region, _)| replica.knows(*region));
-    if !is_valid || !calls::fetch(coordinator, peer, &mut gathered.intents).await {
+    if !is_valid || !calls::fetch(steps, peer, &mut gathered.intents).await {
         return None;
     }
     let (fences, intents) = (
@@ -474,11 +464,11 @@ async fn gather(
 
 /// Computes the new fences of these regions, and returns them with the intents that they accept.
 async fn decide(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     mut terms: BTreeMap<Region, Term>,
 ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
     // Read the intents before the clocks: an intent that is applied and removed meanwhile then shows in the clock.
-    let (former, mut intents) = coordinator
+    let (former, mut intents) = steps
         .replica
         .intents()
         .of(|region| terms.contains_key(&region));
@@ -486,8 +476,8 @@ async fn decide(
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
     for (region, term) in terms {
-        await_region(coordinator, region).await;
-        let mut kept = coordinator.replica.clock(region);
+        await_region(steps, region).await;
+        let mut kept = steps.replica.clock(region);
         former.get(&region).inspect(|fence| kept.join(&fence.kept));
         fences.insert(region, Fence { term, kept });
     }
@@ -508,7 +498,7 @@ async fn decide(
 }
 
 async fn store_on_majority(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     view: &ClusterView,
     wanted: Region,
     fences: &[(Region, Fence)],
@@ -519,8 +509,8 @@ async fn store_on_majority(
             fences: fences.to_vec(),
             intents: intents.to_vec(),
         };
-        let response = ask(coordinator, node, request, coordinator.call_deadline()).await;
-        calls::is_deposed(coordinator, &response);
+        let response = ask(steps, node, request, steps.core.call_deadline()).await;
+        calls::is_deposed(steps, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };
     // Store the fences locally first, so that this node never reuses their terms.
@@ -534,12 +524,10 @@ async fn store_on_majority(
 }
 
 /// Locks an intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
-async fn lock_keys_of(coordinator: &Coordinator, intent: &Intent) {
+async fn lock_keys_of(steps: &StepEngine, intent: &Intent) {
     let (locks, deltas) = (
-        &coordinator.steps.locks,
-        calls::deltas_of(coordinator, intent)
-            .await
-            .unwrap_or_default(),
+        &steps.locks,
+        calls::deltas_of(steps, intent).await.unwrap_or_default(),
     );
     for (at, part) in intent.parts().enumerate() {
         locks.begin_doubt(
@@ -548,7 +536,7 @@ async fn lock_keys_of(coordinator: &Coordinator, intent: &Intent) {
             deltas.get(at).map_or_else(KeySet::all, |it| it.keys()),
         );
     }
-    if coordinator.replica.intents().get(&intent.id).is_none() {
+    if steps.replica.intents().get(&intent.id).is_none() {
         locks.end_doubt(&intent.id);
     }
 }

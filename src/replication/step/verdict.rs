@@ -5,34 +5,33 @@
 //! clock, and that of earlier terms' parts from its fence. See rule 17 (intents).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::calls::ask;
-use super::{is_overdue, takeover};
+use super::{StepEngine, is_overdue, takeover};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
 use crate::model::intent::Part;
 use crate::peer::{PartState, StepRequest, StepResponse};
-use crate::replication::{Coordinator, CoordinatorCore};
+use crate::replication::{CoordinatorCore, StepRouter};
 
 /// Returns whether the step with these parts has committed; `None` if that is not yet known.
-pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<bool> {
-    if parts.iter().any(|part| is_applied(coordinator, part)) {
+pub async fn outcome(steps: &StepRouter<'_>, parts: &[Part]) -> Option<bool> {
+    if parts.iter().any(|part| is_applied(steps, part)) {
         return Some(true);
     }
     let mut by_judge = BTreeMap::<Option<NodeId>, Vec<Part>>::new();
     for part in parts {
         by_judge
-            .entry(coordinator.view.load().coordinator(part.region.partition))
+            .entry(steps.core.view.load().coordinator(part.region.partition))
             .or_default()
             .push(*part);
     }
-    let deadline = coordinator.call_deadline();
+    let deadline = steps.core.call_deadline();
     let asking = |(judge, parts): (Option<NodeId>, _)| async move {
-        Some(ask(coordinator, judge?, StepRequest::Judge { parts }, deadline).await)
+        Some(ask(steps, judge?, StepRequest::Judge { parts }, deadline).await)
     };
     let (mut answers, mut all_chosen) = (
         by_judge
@@ -59,16 +58,16 @@ pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<b
 /// Polls [`outcome`] until it is known whether the step has committed. Returns `None` if `deadline` passes, or if one of the
 /// step's regions has no reachable majority of owners.
 pub(super) async fn await_outcome(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     parts: &[Part],
     deadline: Instant,
 ) -> Option<bool> {
     loop {
-        if let Some(committed) = outcome(coordinator, parts).await {
+        if let Some(committed) = outcome(steps, parts).await {
             return Some(committed);
         }
-        if is_cut_off(coordinator, parts) && !coordinator.is_view_fresh()
-            || is_overdue(coordinator, deadline)
+        if is_cut_off(&steps.core, parts) && !steps.core.is_view_fresh()
+            || is_overdue(&steps.core, deadline)
         {
             return None;
         }
@@ -85,14 +84,11 @@ pub(super) struct OutOfReach<'a> {
 }
 
 impl OutOfReach<'_> {
-    pub(crate) fn find(coordinator: &Coordinator) -> OutOfReach<'_> {
-        let (core, mut regions) = (
-            &*coordinator.core,
-            coordinator.steps.locks.doubted_regions(),
-        );
+    pub(crate) fn find(steps: &StepEngine) -> OutOfReach<'_> {
+        let (core, mut regions) = (&*steps.core, steps.locks.doubted_regions());
         if !regions.is_empty() {
             let mut intents = core.replica.intents().all();
-            intents.retain(|it| coordinator.steps.awaits(it) && is_cut_off(core, &it.step()));
+            intents.retain(|it| steps.awaits(it) && is_cut_off(core, &it.step()));
             let parts = || intents.iter().flat_map(|it| it.parts());
             regions.retain(|region| parts().any(|part| part.region == *region));
         }
@@ -115,40 +111,39 @@ fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
 }
 
 /// Reports, as their coordinator, whether these parts are stored on a majority, rejected, or still undecided.
-pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> PartState {
+pub(super) async fn judge(steps: &StepRouter<'_>, parts: &[Part]) -> PartState {
     let (deadline, mut verdict) = (
-        Instant::now() + FENCE_FOR_PEER.of(coordinator.timeout),
+        Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout),
         PartState::Chosen,
     );
     parts
         .iter()
-        .for_each(|part| coordinator.terms.adopt(part.region.partition, part.term));
+        .for_each(|part| steps.terms.adopt(part.region.partition, part.term));
     for part in parts {
-        if is_applied(coordinator, part) {
+        if is_applied(steps, part) {
             return PartState::Committed;
         }
-        let _ = takeover::await_own_fence(coordinator, part.region, deadline).await;
-        verdict = verdict.max(judge_one(coordinator, part).unwrap_or(PartState::Open));
+        let _ = takeover::await_own_fence(steps, part.region, deadline).await;
+        verdict = verdict.max(judge_one(steps, part).unwrap_or(PartState::Open));
     }
     verdict
 }
 
-fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
+fn judge_one(steps: &StepEngine, part: &Part) -> Option<PartState> {
     // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
     // given up, so the opposite order could miss a part that commits meanwhile.
-    let is_chosen = coordinator.steps.ballots.is_chosen(part);
-    if coordinator.scripts.running().holding(part.region).is_some() {
+    let is_chosen = steps.ballots.is_chosen(part);
+    if steps.scripts.running().holding(part.region).is_some() {
         return None;
     }
-    if coordinator.replica.has(part.region, part.dot) {
+    if steps.replica.has(part.region, part.dot) {
         return Some(PartState::Committed);
     }
-    let term = coordinator
-        .steps
+    let term = steps
         .fences
         .term(part.region)
         .filter(|term| *term >= part.term)?;
-    let fence = coordinator
+    let fence = steps
         .replica
         .intents()
         .fence(part.region)
@@ -162,7 +157,7 @@ fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
     })
 }
 
-fn is_applied(coordinator: &Coordinator, part: &Part) -> bool {
-    coordinator.scripts.running().holding(part.region).is_none()
-        && coordinator.replica.has(part.region, part.dot)
+fn is_applied(steps: &StepEngine, part: &Part) -> bool {
+    steps.scripts.running().holding(part.region).is_none()
+        && steps.replica.has(part.region, part.dot)
 }
