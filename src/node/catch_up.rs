@@ -232,7 +232,7 @@ impl CatchUp {
                     continue;
                 }
                 if !self.trusts_itself()
-                    && !takeover::inherit(&self.core.coordinator, peer, &partitions).await
+                    && !takeover::inherit(&self.core.coordinator.steps(), peer, &partitions).await
                 {
                     away.insert(peer);
                     continue;

@@ -381,7 +381,7 @@ impl LayoutChanges {
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
         let coordinator = &self.core.coordinator;
         let syncs = coordinator.syncs();
-        let has_intents = takeover::inherit(coordinator, owner, partitions).await;
+        let has_intents = takeover::inherit(&coordinator.steps(), owner, partitions).await;
         let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {

@@ -29,11 +29,9 @@ use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
 use crate::commands::{events, resolve};
 use crate::env::blocking;
-use crate::model::key_reader::has_expired_part;
 use crate::model::{Draft, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::Expired;
-use crate::replication::read::rows_of;
 
 /// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
 /// keep up with many pipelining writers.
@@ -67,19 +65,6 @@ impl Reaper<'_> {
     /// while no expired keys are being deleted.
     pub(crate) fn note_lost_copies(self) {
         self.lost_copies.observe(&self.core.view.load());
-    }
-
-    /// Returns whether a read must run as a step in order to delete expired data in its keys.
-    pub(super) fn has_to_reap(self, region: Region, task: &Task) -> bool {
-        let has_expired = |row: &Bytes| {
-            self.core
-                .replica
-                .reader()
-                .cell(region, row)
-                .is_ok_and(|cell| has_expired_part(&cell, self.core.env.now_ms()))
-        };
-        rows_of(region, task).iter().any(has_expired)
-            && self.lost_copies.decides_expiry(self.coordinator, region)
     }
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
@@ -196,10 +181,10 @@ impl Reaper<'_> {
         // querying the owners' rows would not reveal that.
         let fence = match view
             .has_steps()
-            .then(|| takeover::term_or_begin(self.coordinator, region))
+            .then(|| takeover::term_or_begin(&self.coordinator.steps(), region))
         {
             Some(None) => return Ok(false),
-            None if leftovers::are_in(self.coordinator, view, region) => return Ok(false),
+            None if leftovers::are_in(&self.coordinator.steps, view, region) => return Ok(false),
             term => term.flatten().map(|term| (region, term)),
         };
         let behind = now.saturating_sub(self.core.replica.tally(region).next_deadline);
@@ -212,14 +197,14 @@ impl Reaper<'_> {
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self.merge_expired(view, region, &expired, strays).await?
-            || !takeover::confirm(self.coordinator, fence.as_slice()).await
+            || !takeover::confirm(&self.coordinator.steps, fence.as_slice()).await
             || self.lost_copies.decides_expiry(self.coordinator, region)
                 && !self.reap_by_steps(region.db, &expired).await
         {
             return Ok(false);
         }
         for Expired { key, fields } in expired {
-            let Some(_guard) = entry::try_lock(self.coordinator, region.db, &key) else {
+            let Some(_guard) = entry::try_lock(&self.coordinator.steps, region.db, &key) else {
                 continue;
             };
             self.reap_key(region, now, |draft| {

@@ -42,7 +42,7 @@ impl Coordinator {
             return Started::Done(Finished::reply(Reply::error(OLD_MEMBER)));
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in(entry::home_of(self, &task), task);
+            return self.start_in(entry::home_of(&self.steps, &task), task);
         }
         match self.regions_of(&task) {
             Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
@@ -75,14 +75,6 @@ impl Coordinator {
         finished
     }
 
-    pub async fn finish(&self, started: Started) -> Finished {
-        match started {
-            Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
-            Started::Later(later) | Started::Replicating(later) => later.await,
-        }
-    }
-
     /// Reports a client command's latency to the throttle, which slows background work when latency rises. Failed commands are
     /// not reported.
     pub fn note(&self, took: Duration, reply: &Reply) {
@@ -94,12 +86,15 @@ impl Coordinator {
     /// Starts a command whose keys all lie in `region` and are not too long.
     pub(super) fn start_in(self: &Arc<Self>, region: Region, mut task: Task) -> Started {
         let view = self.view.load();
-        if view.has_steps() || leftovers::may_exist(self, &view) {
-            if entry::has_to_follow(self, &view, region, &task) {
-                return entry::follow(self, task);
+        if view.has_steps() || leftovers::may_exist(&self.steps, &view) {
+            if entry::has_to_follow(&self.steps, &view, region, &task) {
+                return entry::follow(&self.steps(), task);
             }
-            if leftovers::hold_up(self, &view, &task) {
-                return leftovers::wait(self, task, move |this, task| this.start_in(region, task));
+            if leftovers::hold_up(&self.steps, &view, &task) {
+                let this = self.clone();
+                return leftovers::wait(&self.steps(), task, move |task| {
+                    this.start_in(region, task)
+                });
             }
         }
         match self.onwards_in(&view, region, &task) {
@@ -173,7 +168,7 @@ impl Coordinator {
         if self.feeds.gate().is_closed() && matches!(task.spec.in_step(), Handler::Write(_)) {
             return self.start_after_gate(task);
         }
-        entry::start(self, view, region, task)
+        entry::start(&self.steps(), view, region, task)
     }
 
     fn start_after_gate(self: &Arc<Self>, task: Task) -> Started {
@@ -208,7 +203,7 @@ impl Coordinator {
     /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
         let finished = if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
-            resend::forward(self, region, task).await
+            resend::forward(&self.steps(), region, task).await
         } else {
             self.send(region, task, None).await
         };
@@ -434,8 +429,13 @@ impl Router {
         deadline: Instant,
     ) -> Option<Guard> {
         let Router(coordinator) = self;
-        let guard =
-            entry::lock(coordinator, entry::key_ids(task), Mode::Exclusive, deadline).await?;
+        let guard = entry::lock(
+            &coordinator.steps(),
+            entry::key_ids(task),
+            Mode::Exclusive,
+            deadline,
+        )
+        .await?;
         coordinator
             .transfers
             .await_keys(region, || task.key_set())

@@ -174,13 +174,6 @@ impl CopyCounter<'_> {
         copies
     }
 
-    /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
-    pub(super) fn is_actor(self, actor: ActorId) -> bool {
-        self.core.replica.actor() == actor
-            && self.core.may_give_dots()
-            && !self.core.replica.identity().is_amnesiac()
-    }
-
     async fn is_actor_among(self, actor: ActorId, nodes: &[NodeId]) -> bool {
         let (view, request) = (
             self.core.view.load_full(),
@@ -194,7 +187,7 @@ impl CopyCounter<'_> {
             .collect();
         let is_yes =
             |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
-        nodes.contains(&view.me) && self.is_actor(actor)
+        nodes.contains(&view.me) && self.core.is_actor(actor)
             || join_all(calls).await.into_iter().any(is_yes)
     }
 

@@ -34,7 +34,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
         let send = move |response: StepResponse| {
             transfers.to_answer(from, response.region(), Response::Step(Box::new(response)))
         };
-        return acceptor::answer(&node.coordinator, from, request)
+        return acceptor::answer(&node.coordinator.steps(), from, request)
             .map(send)
             .boxed();
     };
@@ -83,7 +83,7 @@ pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
 
 async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
     if !node.coordinator.steps().is_proposing(&intent)
-        && let Some(committed) = verdict::outcome(&node.coordinator, &intent.step()).await
+        && let Some(committed) = verdict::outcome(&node.coordinator.steps(), &intent.step()).await
     {
         let source = node
             .coordinator
@@ -101,7 +101,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     }
     let coordinator = &node.coordinator;
     let applying = async {
-        match acceptor::deltas_of(coordinator, &intent).await {
+        match acceptor::deltas_of(&coordinator.steps(), &intent).await {
             Ok(deltas) => apply(&node, source, deltas).await,
             Err(_) => false,
         }
@@ -112,7 +112,9 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         .filter(|body| body.large().is_some() && HEADROOM.is_limited())
     {
         _ if !committed => true,
-        _ if !intent.id.is_fenced() => Box::pin(sloppy::finish(coordinator, &intent)).await,
+        _ if !intent.id.is_fenced() => {
+            Box::pin(sloppy::finish(&coordinator.steps(), &intent)).await
+        }
         Some(body) => {
             Box::pin(
                 coordinator
@@ -126,7 +128,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::forget(coordinator, &intent, committed);
+        let _ = step::forget(&coordinator.steps(), &intent, committed);
     }
     node.concluding.0.lock().remove(&intent.id);
 }

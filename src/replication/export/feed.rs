@@ -107,7 +107,7 @@ async fn open_feed(
     };
     let regions: Vec<Region> = (0..coordinator.databases).flat_map(of_db).collect();
     check_exportable(coordinator, &regions)?;
-    if !takeover::await_settled(coordinator, &regions).await {
+    if !takeover::await_settled(&coordinator.steps(), &regions).await {
         return Err(CatchUpError::TooMuch.into());
     }
     coordinator.syncs.catch_up(&regions).await?;
@@ -150,7 +150,7 @@ fn check_exportable(coordinator: &CoordinatorCore, regions: &[Region]) -> Result
 /// Pauses writes for the snapshot. Even if the export stalls, writes resume before the nodes that forwarded them time out.
 async fn hold_writes(coordinator: &Arc<Coordinator>, feed: &Arc<Feed>) -> Result<(), ExportError> {
     let guard = entry::lock(
-        coordinator,
+        &coordinator.steps(),
         KeyIds::new(),
         Mode::Everything,
         Instant::now() + coordinator.timeout,

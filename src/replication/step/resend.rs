@@ -7,7 +7,6 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -16,7 +15,7 @@ use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::calls::ask;
 use super::runner::LockDeadline;
-use super::{across, entry, is_overdue, verdict};
+use super::{StepEngine, across, entry, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
@@ -29,7 +28,7 @@ use crate::metrics;
 use crate::model::intent::{Intent, Part, reply_to};
 use crate::peer::{Attempt, StepRequest, StepResponse};
 use crate::replication::write::fan_out::Nodes;
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::{Finished, StepRouter, Task};
 use crate::resp::Reply;
 
 /// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
@@ -123,12 +122,12 @@ pub(super) fn other_term(term: Option<Term>) -> Finished {
 }
 
 /// Reports what this node knows of a forwarded write whose response was lost ([`StepRequest::Recall`]).
-pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepResponse {
-    let intents = coordinator.replica.intents().all().into_iter();
+pub(super) fn recall_here(steps: &StepEngine, attempt: u64) -> StepResponse {
+    let intents = steps.replica.intents().all().into_iter();
     let open = intents
         .filter_map(|it| reply_to(&it.replies, attempt).map(|reply| (it.step(), reply)))
         .collect();
-    let (committed, complete_ms) = coordinator.steps.replies.find(attempt);
+    let (committed, complete_ms) = steps.replies.find(attempt);
     StepResponse::Recalled {
         committed,
         open,
@@ -137,77 +136,69 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
 }
 
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
-pub(crate) async fn forward(
-    coordinator: &Arc<Coordinator>,
-    region: Region,
-    task: &mut Task,
-) -> Finished {
+pub(crate) async fn forward(steps: &StepRouter<'_>, region: Region, task: &mut Task) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // Remember the coordinator's term in a variable too, in case the local store fails to record it.
     let mut learned = Term::NONE;
     let mut deadline = None;
     for tried in 0u32.. {
-        if task.step_options().any_keys && runs_here(coordinator, region, task, was_late) {
+        if task.step_options().any_keys && runs_here(steps, region, task, was_late) {
             task.step_mut().options.attempt = None;
-            let started = across::start(coordinator, region, task.clone(), None);
-            return Box::pin(coordinator.finish(started)).await;
+            let started = across::start(steps, region, task.clone(), None);
+            return Box::pin(steps.core.finish(started)).await;
         }
-        let (view, sent) = (coordinator.view.load_full(), Instant::now());
+        let (view, sent) = (steps.core.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
-        is_fenced = is_fenced && is_fenced_write(coordinator, &view, region, task);
+        is_fenced = is_fenced && is_fenced_write(steps, &view, region, task);
         let attempt = (is_fenced && can_be_recalled(&view, task)).then(|| Attempt {
-            number: coordinator.steps.next_number(),
-            term: coordinator
-                .replica
-                .terms()
-                .latest(region.partition)
-                .max(learned),
+            number: steps.next_number(),
+            term: steps.replica.terms().latest(region.partition).max(learned),
         });
         if attempt != task.step_options().attempt {
             task.step_mut().options.attempt = attempt;
         }
-        let finished = coordinator.send(region, task, None).await;
+        let finished = steps.send(region, task).await;
         match (finished.outcome, attempt) {
             (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
                 Reply::Bulk(term) => {
-                    learned = Box::pin(agree_on_term(coordinator, region, attempt, term)).await
+                    learned = Box::pin(agree_on_term(steps, region, attempt, term)).await
                 }
                 _ => is_fenced = false,
             },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
             (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
-                match Box::pin(recall(coordinator, &view, region, attempt, sent)).await {
+                match Box::pin(recall(steps, &view, region, attempt, sent)).await {
                     Some(Some((part, reply)))
-                        if promises_only_its_commit(coordinator, &view, region, task) =>
+                        if promises_only_its_commit(steps, &view, region, task) =>
                     {
                         return Finished::done(reply, Some((part.region, part.dot)));
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
-                        was_late |= sent.elapsed() > NESTED_CALL.of(coordinator.timeout);
+                        was_late |= sent.elapsed() > NESTED_CALL.of(steps.core.timeout);
                     }
                     recalled => {
                         metrics::UNKNOWN_OUTCOMES.increment();
                         if recalled.is_none() {
-                            Box::pin(outlast(coordinator, task, sent)).await;
+                            Box::pin(outlast(steps, task, sent)).await;
                         }
                         return finished;
                     }
                 }
             }
             (CommandOutcome::Unknown(Uncertainty::Silent), None) if is_fenced => {
-                Box::pin(outlast(coordinator, task, sent)).await;
+                Box::pin(outlast(steps, task, sent)).await;
                 return finished;
             }
             _ => return finished,
         }
         if let Some(tried) = tried.checked_sub(2) {
             let deadline = deadline
-                .get_or_insert_with(|| LockDeadline::new(task.deadline(coordinator, began), true));
-            if !deadline.allows_retry(coordinator) {
+                .get_or_insert_with(|| LockDeadline::new(task.deadline(&steps.core, began), true));
+            if !deadline.allows_retry(&steps.core) {
                 break;
             }
-            Box::pin(coordinator.terms.step_back(tried)).await;
+            Box::pin(steps.terms.step_back(tried)).await;
         }
     }
     Finished::not_done("the coordinator of these keys could not run the command in time")
@@ -216,10 +207,10 @@ pub(crate) async fn forward(
 /// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
 /// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
 /// wait for as long as its lock queue advances.
-fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: bool) -> bool {
-    let view = coordinator.view.load();
+fn runs_here(steps: &StepEngine, home: Region, task: &Task, was_late: bool) -> bool {
+    let view = steps.core.view.load();
     let is_own = |(db, key): &(_, &Bytes)| {
-        view.coordinator(coordinator.region_of(*db, key).partition) == Some(view.me)
+        view.coordinator(steps.core.region_of(*db, key).partition) == Some(view.me)
     };
     let is_apart = |partition| view.coordinator(partition) != view.coordinator(home.partition);
     view.is_member(view.me)
@@ -227,15 +218,10 @@ fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: boo
             || was_late && view.ring.partitions().iter().any(is_apart))
 }
 
-fn is_fenced_write(
-    coordinator: &Coordinator,
-    view: &ClusterView,
-    region: Region,
-    task: &Task,
-) -> bool {
+fn is_fenced_write(steps: &StepEngine, view: &ClusterView, region: Region, task: &Task) -> bool {
     matches!(task.spec.in_step(), Handler::Write(_))
         && view.has_steps()
-        && !entry::is_weak(coordinator, view, region, task.quorum, false)
+        && !entry::is_weak(&steps.core, view, region, task.quorum, false)
 }
 
 fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
@@ -245,51 +231,52 @@ fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
 /// Returns whether knowing that a write has committed is enough to acknowledge it. It is not if W exceeds a majority of the
 /// owners, or if the client asked for a quorum report (`REPORT`).
 fn promises_only_its_commit(
-    coordinator: &Coordinator,
+    steps: &StepEngine,
     view: &ClusterView,
     region: Region,
     task: &Task,
 ) -> bool {
     let owners = view.ring.owner_count(region);
     !task.quorum.report
-        && !coordinator
+        && !steps
+            .core
             .quorums
             .write(task, owners)
             .exceeds_majority(owners)
 }
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
-async fn outlast(coordinator: &Coordinator, task: &Task, sent: Instant) {
-    sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + STEP_POLL).await;
+async fn outlast(steps: &StepEngine, task: &Task, sent: Instant) {
+    sleep_until(sent + steps.core.timeout + steps.core.timeout_for(&task.args) + STEP_POLL).await;
 }
 
 /// Handles a write refused for naming the [wrong term](other_term). Adopts the coordinator's term if it is later, and otherwise
 /// makes the coordinator claim a new one. Returns the term for the next attempt.
 async fn agree_on_term(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     region: Region,
     attempt: Attempt,
     named: Bytes,
 ) -> Term {
     match Term::from_bytes(named) {
         Ok(term) if term > attempt.term => {
-            coordinator.terms.adopt(region.partition, term);
+            steps.terms.adopt(region.partition, term);
             term
         }
         _ => {
-            supersede(coordinator, region, attempt.term).await;
+            supersede(steps, region, attempt.term).await;
             attempt.term
         }
     }
 }
 
-async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
-    let Some(node) = coordinator.view.load().coordinator(region.partition) else {
+async fn supersede(steps: &StepRouter<'_>, region: Region, term: Term) -> bool {
+    let Some(node) = steps.core.view.load().coordinator(region.partition) else {
         return false;
     };
     let request = StepRequest::Supersede { region, term };
     matches!(
-        ask(coordinator, node, request, coordinator.call_deadline()).await,
+        ask(steps, node, request, steps.core.call_deadline()).await,
         StepResponse::Done
     )
 }
@@ -299,25 +286,23 @@ async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -
 type Recalled = Option<Option<(Part, Reply)>>;
 
 async fn recall(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     then: &ClusterView,
     region: Region,
     attempt: Attempt,
     sent: Instant,
 ) -> Recalled {
-    let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(coordinator.timeout), false);
+    let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(steps.core.timeout), false);
     loop {
-        is_closed = is_closed || supersede(coordinator, region, attempt.term).await;
-        if is_closed
-            && let Some(recalled) = ask_owners(coordinator, then, region, attempt, sent).await
-        {
+        is_closed = is_closed || supersede(steps, region, attempt.term).await;
+        if is_closed && let Some(recalled) = ask_owners(steps, then, region, attempt, sent).await {
             return recalled;
         }
         // Give up if no majority is reachable, but only once the forwarded write is too old to start. Otherwise it could start
         // after its client has received `UNKNOWN`.
-        let is_cut_off = !coordinator.view.load().reaches_majority(region)
-            && sent.elapsed() > NESTED_CALL.of(coordinator.timeout) + STEP_POLL;
-        if is_cut_off || is_overdue(coordinator, deadline) {
+        let is_cut_off = !steps.core.view.load().reaches_majority(region)
+            && sent.elapsed() > NESTED_CALL.of(steps.core.timeout) + STEP_POLL;
+        if is_cut_off || is_overdue(&steps.core, deadline) {
             return None;
         }
         sleep(STEP_POLL).await;
@@ -326,13 +311,13 @@ async fn recall(
 
 /// Asks the owners whether an attempt committed. Returns `None` if the caller should ask again.
 async fn ask_owners(
-    coordinator: &Arc<Coordinator>,
+    steps: &StepRouter<'_>,
     then: &ClusterView,
     region: Region,
     attempt: Attempt,
     sent: Instant,
 ) -> Option<Recalled> {
-    let (view, deadline) = (coordinator.view.load_full(), coordinator.call_deadline());
+    let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let mut owners: Nodes = view
         .holders(region)
         .into_iter()
@@ -343,7 +328,7 @@ async fn ask_owners(
     let attempt = attempt.number;
     let asking = |node| async move {
         let request = StepRequest::Recall { attempt };
-        (node, ask(coordinator, node, request, deadline).await)
+        (node, ask(steps, node, request, deadline).await)
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
     let done = |part: Part, reply: Bytes| {
@@ -376,7 +361,7 @@ async fn ask_owners(
             return done(part, reply);
         }
         for (parts, reply) in open {
-            if verdict::outcome(coordinator, &parts).await? {
+            if verdict::outcome(steps, &parts).await? {
                 return done(*parts.first()?, reply);
             }
         }
