@@ -3,10 +3,12 @@
 //! A [`Share`] is a reservation that is released on drop. When attached to a buffer, it lives exactly as long as that buffer,
 //! across tasks.
 
+use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 
 use super::headroom::HEADROOM;
 
@@ -27,12 +29,15 @@ pub struct Budget {
     shares: AtomicUsize,
     /// The maximum number of [`Share`]s that may exist at once. Only [`Budget::enter`] checks this limit.
     max_shares: usize,
+    /// Set by the first [`Budget::until_unused`]. Before that, dropping a share does not touch `unused`.
+    is_awaited: AtomicBool,
+    unused: Notify,
 }
 
 /// Bytes reserved from a [`Budget`], released on drop.
 #[derive(Debug)]
-pub struct Share {
-    budget: Arc<Budget>,
+pub struct Share<B: Deref<Target = Budget> = Arc<Budget>> {
+    budget: B,
     bytes: usize,
 }
 
@@ -44,28 +49,48 @@ struct Attached<T> {
 impl Default for Budget {
     /// Returns an unlimited budget.
     fn default() -> Self {
-        Budget {
-            limit: AtomicUsize::new(usize::MAX),
-            used: AtomicUsize::new(0),
-            shares: AtomicUsize::new(0),
-            max_shares: usize::MAX,
-        }
+        Budget::new(usize::MAX, usize::MAX)
     }
 }
 
 impl Budget {
+    pub(super) const fn new(max_shares: usize, max_bytes: usize) -> Budget {
+        Budget {
+            limit: AtomicUsize::new(max_bytes),
+            used: AtomicUsize::new(0),
+            shares: AtomicUsize::new(0),
+            max_shares,
+            is_awaited: AtomicBool::new(false),
+            unused: Notify::const_new(),
+        }
+    }
+
     /// A budget that also limits the number of entries.
     pub(crate) fn for_queue(max_shares: usize, max_bytes: usize) -> Arc<Budget> {
-        Arc::new(Budget {
-            limit: max_bytes.into(),
-            max_shares,
-            ..Budget::default()
-        })
+        Arc::new(Budget::new(max_shares, max_bytes))
     }
 
     /// Returns the number of active reservations.
     pub fn shares(&self) -> usize {
         self.shares.load(Ordering::Relaxed)
+    }
+
+    /// Waits until there is no reservation.
+    pub(crate) async fn until_unused(&self) {
+        // `SeqCst` here and in `Share::drop`: either this task reads zero, or the last share reads the flag.
+        self.is_awaited.store(true, Ordering::SeqCst);
+        loop {
+            let unused = self.unused.notified();
+            if self.shares.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            unused.await;
+        }
+    }
+
+    #[inline]
+    pub(super) fn limit(&self) -> usize {
+        self.limit.load(Ordering::Relaxed)
     }
 
     /// Changes the limit. Existing reservations remain valid.
@@ -79,12 +104,12 @@ impl Budget {
 
     /// Returns whether `bytes` more fit within the limit.
     pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
-        self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
+        self.used().saturating_add(bytes) <= self.limit()
     }
 
     /// Whether more than half of the limit is taken.
     pub(crate) fn is_half_used(&self) -> bool {
-        self.used() > self.limit.load(Ordering::Relaxed) / 2
+        self.used() > self.limit() / 2
     }
 
     /// Reserves `bytes` if they fit both this budget and the process's memory limit.
@@ -102,19 +127,34 @@ impl Budget {
 
     /// Reserves `bytes` even beyond the limit, for work that cannot be refused.
     pub(crate) fn force(self: &Arc<Self>, bytes: usize) -> Share {
-        self.shares.fetch_add(1, Ordering::Relaxed);
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-        Share {
-            budget: self.clone(),
-            bytes,
-        }
+        Share::new(self.clone(), bytes)
+    }
+}
+
+impl<B: Deref<Target = Budget>> Share<B> {
+    /// Reserves `bytes` without checking the limit.
+    pub(super) fn new(budget: B, bytes: usize) -> Self {
+        budget.shares.fetch_add(1, Ordering::Relaxed);
+        let mut share = Share { budget, bytes: 0 };
+        share.force(bytes);
+        share
+    }
+
+    /// Reserves more bytes without checking the limit.
+    pub(super) fn force(&mut self, bytes: usize) {
+        self.budget.used.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes += bytes;
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 }
 
 impl Share {
     /// Reserves more bytes. Returns false if they exceed the limit.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
-        let limit = self.budget.limit.load(Ordering::Relaxed);
+        let limit = self.budget.limit();
         let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
         let used = &self.budget.used;
         let fits = used
@@ -126,20 +166,20 @@ impl Share {
         fits
     }
 
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
     /// Wraps `data` so that the reservation is released when the data is dropped.
     pub(crate) fn attach(self, data: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         Bytes::from_owner(Attached { data, _share: self })
     }
 }
 
-impl Drop for Share {
+impl<B: Deref<Target = Budget>> Drop for Share<B> {
     fn drop(&mut self) {
-        self.budget.shares.fetch_sub(1, Ordering::Relaxed);
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        let budget = &*self.budget;
+        budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        let was_last = budget.shares.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last && budget.is_awaited.load(Ordering::SeqCst) {
+            budget.unused.notify_waiters();
+        }
     }
 }
 
@@ -151,6 +191,8 @@ impl<T: AsRef<[u8]>> AsRef<[u8]> for Attached<T> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[test]
@@ -180,5 +222,16 @@ mod tests {
         drop((other, third));
         assert!(load.enter(1_000).is_some(), "alone anything may enter");
         assert_eq!((load.shares(), load.used()), (0, 0));
+    }
+
+    #[test]
+    fn waiting_for_an_unused_budget_ends_when_the_last_share_is_dropped() {
+        let budget = Arc::new(Budget::default());
+        let (first, last) = (budget.force(1), budget.force(0));
+        let mut unused = Box::pin(budget.until_unused());
+        drop(first);
+        assert!(unused.as_mut().now_or_never().is_none());
+        drop(last);
+        assert!(unused.now_or_never().is_some());
     }
 }

@@ -10,9 +10,8 @@
 use std::cell::Cell;
 use std::ops::Deref;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::budget::NO_MEMORY;
+use super::budget::{Budget, NO_MEMORY, Share};
 
 /// Memory growth below this size is neither counted nor refused.
 pub(crate) const STEP: usize = 64 << 10;
@@ -49,12 +48,11 @@ pub(crate) struct MemoryGauge {
     pub(crate) taken_by_thread: fn() -> u64,
 }
 
-/// The memory limit of the process, and the bytes that running work has reserved.
+/// The [`Budget`] of the whole process. Resident memory counts against its limit in addition to the reservations.
 #[derive(Debug)]
 pub(crate) struct Headroom {
     gauge: OnceLock<MemoryGauge>,
-    limit: AtomicUsize,
-    claimed: AtomicUsize,
+    budget: Budget,
 }
 
 /// The error for work that needs more memory than is free.
@@ -70,15 +68,15 @@ pub(crate) struct Growth {
     kept: usize,
     /// The thread's net allocated bytes when the operation began.
     began: u64,
-    claimed: usize,
+    /// `None` until the operation has grown by [`STEP`], so that small operations write to no shared counter.
+    share: Option<Share<&'static Budget>>,
 }
 
 impl Headroom {
     const fn new() -> Headroom {
         Headroom {
             gauge: OnceLock::new(),
-            limit: AtomicUsize::new(usize::MAX),
-            claimed: AtomicUsize::new(0),
+            budget: Budget::new(usize::MAX, usize::MAX),
         }
     }
 
@@ -92,12 +90,12 @@ impl Headroom {
     /// Sets the memory limit; `usize::MAX` means none. `gauge` measures memory usage, and is ignored after the first call.
     pub(crate) fn set_limit(&self, bytes: usize, gauge: MemoryGauge) {
         self.gauge.get_or_init(|| gauge);
-        self.limit.store(bytes, Ordering::Relaxed);
+        self.budget.set_limit(bytes);
     }
 
     #[inline]
     pub(crate) fn limit(&self) -> usize {
-        self.limit.load(Ordering::Relaxed)
+        self.budget.limit()
     }
 
     #[inline]
@@ -162,7 +160,7 @@ impl Headroom {
             headroom: self,
             kept: 0,
             began: self.taken_by_thread(),
-            claimed: 0,
+            share: None,
         }
     }
 
@@ -171,9 +169,7 @@ impl Headroom {
         let Some(gauge) = self.active_gauge() else {
             return usize::MAX;
         };
-        let unclaimed = self
-            .limit()
-            .saturating_sub(self.claimed.load(Ordering::Relaxed));
+        let unclaimed = self.limit().saturating_sub(self.budget.used());
         let enough = wanted.map_or(usize::MAX, |wanted| unclaimed.saturating_sub(wanted));
         unclaimed.saturating_sub((gauge.resident)(enough))
     }
@@ -205,23 +201,14 @@ impl Growth {
 
     /// Raises the reservation to `bytes`.
     pub(crate) fn claim(&mut self, bytes: usize) -> Result<(), NoHeadroom> {
-        let more = bytes.saturating_sub(self.claimed);
+        let more = bytes.saturating_sub(self.share.as_ref().map_or(0, Share::bytes));
         if more < STEP || !self.headroom.is_limited() {
             return Ok(());
         }
         self.headroom.check(more)?;
-        self.headroom.claimed.fetch_add(more, Ordering::Relaxed);
-        self.claimed = bytes;
+        let empty = || Share::new(&self.headroom.budget, 0);
+        self.share.get_or_insert_with(empty).force(more);
         Ok(())
-    }
-}
-
-impl Drop for Growth {
-    fn drop(&mut self) {
-        if self.claimed > 0 {
-            let claimed = &self.headroom.claimed;
-            claimed.fetch_sub(self.claimed, Ordering::Relaxed);
-        }
     }
 }
 

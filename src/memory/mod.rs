@@ -1,9 +1,12 @@
 //! Keeps the process within `maxmemory`.
 //!
+//! All reserved memory is counted in one way: a [`Budget`] is a counter with a limit, and a [`Share`] is a part of it that is
+//! released on drop.
+//!
 //! ```text
 //! maxmemory ─▶ MemoryShares ─┬─▶ sizes of the caches and memtables
-//!                            ├─▶ limit of each Budget: bytes whose number is known in advance
-//!                            └─▶ limit of the HEADROOM: all other growth, measured as resident memory
+//!                            ├─▶ Budget of one use       ◀─ Share ◀─ a buffer or command, whose size is known
+//!                            └─▶ Budget of the HEADROOM  ◀─ Share ◀─ the Growth of running work, which is measured
 //!
 //! a request             is checked by                  and without capacity
 //!   is read             Budget::take (large values)    fails with OOM
@@ -17,9 +20,9 @@
 //!   is answered         Budget::force (unread replies) delays the client's next requests
 //! ```
 //!
-//! [`MemoryShares`] divides the memory, and `server/memory_watch.rs` applies the result. A [`Budget`] counts the bytes of
-//! one use. The [`HEADROOM`] bounds the whole process, and also sets the width of each [`Turnstile`]. Reserved memory is
-//! released when its [`Share`] or [`Growth`] is dropped.
+//! [`MemoryShares`] divides the memory, and `server/memory_watch.rs` applies the result. The [`HEADROOM`] bounds the whole
+//! process, so resident memory also counts against its limit. A [`Turnstile`] reserves no memory: it is a FIFO queue that
+//! limits how much work starts at once.
 
 mod budget;
 mod headroom;
