@@ -23,8 +23,8 @@ use crate::replication::repair::throttle::Work;
 
 /// The interval between checks for data to hand off.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The interval between checks for hints during shutdown.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between attempts to deliver hints during shutdown.
+const SHUTDOWN_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum bytes of hints in flight to one owner.
 const WINDOW_BYTES: usize = 256 << 10;
 /// The maximum number of consecutive batches of hints for one owner.
@@ -102,22 +102,19 @@ impl Handoff {
             for (owner, delivered) in join_all(deliveries).await {
                 back_off.note(owner, delivered);
             }
-            sleep(if ends { POLL_INTERVAL } else { PAUSE }).await;
+            sleep(if ends { SHUTDOWN_PAUSE } else { PAUSE }).await;
         }
     }
 
     /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
     pub(crate) async fn hand_off_hints(&self) -> u64 {
-        loop {
-            let kept = self.core.replica().hints().stats();
-            if !kept
-                .iter()
-                .any(|(owner, kept)| kept.count > 0 && self.takes_hints(*owner))
-            {
-                return kept.values().map(|kept| kept.count).sum();
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let (core, hints) = (&self.core, self.core.replica().hints());
+        let is_done = || {
+            let mut owners = hints.stats().into_iter();
+            !owners.any(|(owner, kept)| kept.count > 0 && self.takes_hints(owner))
+        };
+        core.wait_until(&core.handed_off, is_done).await;
+        hints.stats().values().map(|kept| kept.count).sum()
     }
 
     /// Whether an owner's hints can be delivered: the owner is live, or it has left and the current owners receive them.
@@ -217,7 +214,9 @@ impl Handoff {
         if delivered.is_empty() {
             return true;
         }
-        match self.core.replica().hints().forget(owner, &delivered) {
+        let deleted = self.core.replica().hints().forget(owner, &delivered);
+        self.core.handed_off.notify_waiters();
+        match deleted {
             Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
             Err(fault) => {
                 tracing::debug!(%owner, %fault, "could not delete delivered hints");
@@ -331,6 +330,7 @@ impl Handoff {
         };
         let stored = committer.wait(ticket).await.is_ok();
         metrics::REGIONS_GIVEN_BACK.add(stored.into());
+        self.core.handed_off.notify_waiters();
         stored
     }
 

@@ -26,8 +26,6 @@ use crate::ring::Layout;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The polling interval while no layout change is in progress.
 const IDLE: Duration = Duration::from_secs(1);
-/// The interval between checks whether client commands have finished.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of partitions pulled between two progress reports to peers.
 const AT_ONCE: usize = 16;
 /// The maximum number of peers that are notified of a membership change directly.
@@ -220,10 +218,8 @@ impl LayoutChanges {
 
     /// Waits until no client command is in progress, for at most the peer timeout.
     async fn finish_commands(&self) {
-        let end = Instant::now() + self.core.options.peer_timeout;
-        while self.core.coordinator.load().shares() > 0 && Instant::now() < end {
-            sleep(POLL_INTERVAL).await;
-        }
+        let finished = self.core.coordinator.load().until_unused();
+        let _ = timeout(self.core.options.peer_timeout, finished).await;
     }
 
     /// Whether the current cluster view reflects the partition ownership in `membership`.

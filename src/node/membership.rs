@@ -445,15 +445,11 @@ impl Members {
         self.revoke_authority(&old, &view);
         self.core.coordinator.steps().follow(&old, &view);
         self.core.coordinator.leases().follow(&old, &view);
-        let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);
         if is_missed {
             // Ping at once, to tell peers which members this node cannot reach. Otherwise they may keep sending it commands to
             // relay to those members.
             self.liveness.hurry();
-        }
-        if moved {
-            self.core.coordinator.slots_moved().notify_one();
         }
         self.core.coordinator.waiters().queues().note_move();
     }

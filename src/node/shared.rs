@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::Guard;
 use tokio::sync::Notify;
+use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::NodeOptions;
@@ -32,6 +33,8 @@ pub struct NodeCore {
     pub(super) layout_due: Notify,
     /// Notified when a layout change may have partitions to pull.
     pub(super) transfer_due: Notify,
+    /// Notified when hints or a region were handed off and deleted, and when the node stops.
+    pub(super) handed_off: Notify,
     pub(super) resignation: Resignation,
     /// Whether this node has caught up with its partitions.
     ready: AtomicBool,
@@ -54,6 +57,7 @@ impl NodeCore {
             catch_up_due: Notify::new(),
             layout_due: Notify::new(),
             transfer_due: Notify::new(),
+            handed_off: Notify::new(),
             resignation: Resignation::default(),
             ready: AtomicBool::new(ready),
             stopping: AtomicBool::new(false),
@@ -69,6 +73,7 @@ impl NodeCore {
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.catch_up_due.notify_one();
+        self.handed_off.notify_waiters();
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -89,6 +94,23 @@ impl NodeCore {
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.env.spawn(Box::pin(task));
+    }
+
+    /// Waits for a condition that changes only with the view, or when `event` notifies its waiters.
+    pub(crate) async fn wait_until(&self, event: &Notify, is_met: impl Fn() -> bool) {
+        loop {
+            let (notified, changed) = (event.notified(), self.coordinator.standing_changed());
+            if is_met() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = notified => {}
+                () = changed => {}
+            }
+            // Yield, so that a steady stream of events cannot keep the caller's timeout from firing.
+            yield_now().await;
+        }
     }
 
     /// Calls a peer. Returns `None` if the call fails or exceeds the peer timeout.

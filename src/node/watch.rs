@@ -245,20 +245,7 @@ impl Liveness {
 
     /// Waits for a condition that depends only on the view and on the pings received.
     pub(crate) async fn wait_until(&self, is_met: impl Fn() -> bool) {
-        loop {
-            let (pinged, changed) = (
-                self.watch.pinged.notified(),
-                self.core.coordinator.standing_changed(),
-            );
-            if is_met() {
-                return;
-            }
-            tokio::select! {
-                biased;
-                () = pinged => {}
-                () = changed => {}
-            }
-        }
+        self.core.wait_until(&self.watch.pinged, is_met).await;
     }
 
     /// Whether the liveness of some peer is still unknown after startup. Acting before then, this node would claim every

@@ -4,23 +4,27 @@
 //! still hold references to it.
 
 use std::sync::Arc;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
+use super::wait_group::{WaitGroup, WaitToken};
 use crate::storage::{
     Batch, Blobs, Damage, Durability, Fingerprint, Frozen, Scroll, Space, Staged, Store,
     StoreError, StoreUsage, Visitor,
 };
 
-/// How often `close` checks whether the calls in progress have finished.
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The reference to the store that the calls in progress share. The token is dropped after the reference.
+struct StoreInUse {
+    store: Arc<dyn Store>,
+    _token: WaitToken,
+}
 
 /// A store that can be closed while it is shared.
 pub(crate) struct ClosableStore {
-    inner: ArcSwapOption<Box<dyn Store>>,
+    inner: ArcSwapOption<StoreInUse>,
+    calls: WaitGroup,
     fingerprint: Fingerprint,
     boot: u128,
     /// The blob store stays open: it holds no lock or thread, and the reopened store assigns different blob ids.
@@ -29,32 +33,21 @@ pub(crate) struct ClosableStore {
 
 impl ClosableStore {
     pub(crate) fn new(store: Box<dyn Store>) -> ClosableStore {
-        let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
+        let (store, (calls, _token)) = (Arc::<dyn Store>::from(store), WaitGroup::new());
         ClosableStore {
+            fingerprint: store.fingerprint(),
+            boot: store.boot_id(),
             blobs: store.blobs(),
-            inner: ArcSwapOption::from_pointee(store),
-            fingerprint,
-            boot,
+            inner: ArcSwapOption::from_pointee(StoreInUse { store, _token }),
+            calls,
         }
     }
 
     /// Blocks up to `timeout` for calls in progress, then drops the store. Returns false if a call is still running.
     pub(crate) fn close(&self, timeout: Duration) -> bool {
-        let Some(mut store) = self.inner.swap(None) else {
-            return true;
-        };
-        let until = Instant::now() + timeout;
-        loop {
-            match Arc::try_unwrap(store) {
-                Ok(store) => {
-                    drop(store);
-                    return true;
-                }
-                Err(shared) if Instant::now() < until => store = shared,
-                Err(_) => return false,
-            }
-            sleep(CHECK_INTERVAL);
-        }
+        // Keep a reference, so that the slow drop of the store runs on this thread and not in the last call.
+        let store = self.inner.swap(None).map(|open| open.store.clone());
+        store.is_none() || self.calls.wait(timeout)
     }
 
     fn with<T>(
@@ -62,7 +55,7 @@ impl ClosableStore {
         call: impl FnOnce(&dyn Store) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         match self.inner.load().as_ref() {
-            Some(store) => call(&***store),
+            Some(open) => call(&*open.store),
             None => Err(StoreError::Failed("the store is being reopened".into())),
         }
     }
@@ -143,14 +136,14 @@ impl Store for ClosableStore {
     }
 
     fn await_flushes(&self, timeout: Duration) {
-        if let Some(store) = self.inner.load_full() {
-            store.await_flushes(timeout);
+        if let Some(open) = self.inner.load_full() {
+            open.store.await_flushes(timeout);
         }
     }
 
     fn begin_flush(&self) {
-        if let Some(store) = self.inner.load().as_ref() {
-            store.begin_flush();
+        if let Some(open) = self.inner.load().as_ref() {
+            open.store.begin_flush();
         }
     }
 

@@ -16,7 +16,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
@@ -25,6 +24,7 @@ use super::closable::ClosableStore;
 use super::disk_probe::{Questions, probe};
 use super::env::{TokioEnv, random, wall_ms};
 use super::links::Links;
+use super::wait_group::WaitGroup;
 use super::watch::{DiskNeeds, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
@@ -57,7 +57,7 @@ const TRIES: u32 = 5;
 pub(crate) struct OpenStore {
     pub(crate) store: Arc<ClosableStore>,
     /// The committer's threads.
-    pub(crate) committing: Vec<JoinHandle<()>>,
+    pub(crate) committing: WaitGroup,
 }
 
 /// Why the node cannot keep running.
@@ -245,7 +245,7 @@ impl Keeper {
     async fn until_the_disk_writes(&mut self) -> Result<(), StartError> {
         let began = Instant::now();
         loop {
-            let left = self.open.committing.iter().all(JoinHandle::is_finished);
+            let left = self.open.committing.wait(Duration::ZERO);
             if !left && began.elapsed() > STORE_CLOSE_TIMEOUT {
                 return Err(self.lost("a write to the store is hanging"));
             }

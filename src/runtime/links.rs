@@ -42,8 +42,6 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MAX_WAITING: usize = 65_536;
 /// The minimum number of outstanding requests at which cancelled ones are purged.
 const LEAST_TO_SWEEP: usize = 1024;
-/// While a link switches to a new connection, how often it checks whether the old one has received its last response.
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The initial and maximum reconnect backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 /// The assumed minimum rate, in bytes per microsecond, at which a peer reads the data queued ahead of a ping.
@@ -104,6 +102,8 @@ struct LinkState {
     busy_until: Option<Instant>,
     /// The number of outstanding requests at which cancelled ones are next purged.
     sweep_at: usize,
+    /// While the link switches connections: the last request on the old one, and a sender that is dropped when it is answered.
+    awaited: Option<(u64, oneshot::Sender<()>)>,
 }
 
 impl Links {
@@ -128,10 +128,8 @@ impl Links {
 
     /// Keeps a link to each member that the node knows, for as long as the process runs.
     pub(crate) async fn keep(self: Arc<Self>, current: CurrentNode, introduction: Introduction) {
-        loop {
-            self.begin_missing(&current, &introduction);
-            sleep(RETRY.0).await;
-        }
+        let begin_missing = |_: &Node| self.begin_missing(&current, &introduction);
+        current.watch_view(begin_missing).await;
     }
 
     /// Skips the reconnect backoff for a peer that has just connected to this node.
@@ -223,6 +221,7 @@ impl LinkState {
     /// Records that request `id` was answered, and returns the channel of its caller, if it is still pending.
     fn take_waiter(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
         let waiting = self.waiting.remove(&id);
+        self.awaited.take_if(|(awaited, _)| *awaited == id);
         self.silent_since = (!self.waiting.is_empty()).then(Instant::now);
         waiting
     }
@@ -435,11 +434,13 @@ impl Link {
         while self.state.lock().may_wait && timeout(COMPANY, self.bell.notified()).await.is_ok() {}
     }
 
-    async fn last_is_answered(&self) {
-        let last = self.state.lock().last_taken;
-        while self.state.lock().waiting.contains_key(&last) {
-            sleep(CHECK_INTERVAL).await;
-        }
+    /// Returns a future that resolves when the last request written to the socket has been answered.
+    fn last_is_answered(&self) -> oneshot::Receiver<()> {
+        let (sender, answered) = oneshot::channel();
+        let mut state = self.state.lock();
+        let last = state.last_taken;
+        state.awaited = state.waiting.contains_key(&last).then_some((last, sender));
+        answered
     }
 
     /// Reads the remaining responses from a replaced connection, which carried the requests up to id `last`.

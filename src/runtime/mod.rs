@@ -30,11 +30,11 @@ mod sockets;
 pub(crate) mod supervisor;
 mod unix_socket;
 mod vacant;
+mod wait_group;
 mod watch;
 
 use std::fmt;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -53,6 +53,7 @@ use self::pidfile::PidFile;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::vacant_node;
+use self::wait_group::WaitGroup;
 use crate::base::id::{ActorId, ClusterId, NodeId};
 use crate::base::timeouts::server::{
     BE_CLAIMED_TIMEOUT, BE_KNOWN_TIMEOUT, COMMITTER_STOP_TIMEOUT, LISTENER_CLOSE_TIMEOUT,
@@ -77,8 +78,6 @@ const NODE_ID_KEY: &[u8] = b"id";
 
 /// The maximum number of threads for blocking work, such as scans, anti-entropy and cleanup.
 const BLOCKING_THREADS: usize = 32;
-
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A one-line message on why a node failed to start or stopped unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -339,18 +338,12 @@ fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
         tracing::warn!("could not save the version clocks: {fault}");
     }
     replica.committer().stop();
-    let until = Instant::now() + COMMITTER_STOP_TIMEOUT;
-    while replica.committer().has_failed() && !open.committing.iter().all(JoinHandle::is_finished) {
-        if Instant::now() > until {
-            return Err(StartError(
-                "unclean shutdown: a write to the disk is hanging".to_owned(),
-            ));
-        }
-        std::thread::sleep(CHECK_INTERVAL);
+    if replica.committer().has_failed() && !open.committing.wait(COMMITTER_STOP_TIMEOUT) {
+        return Err(StartError(
+            "unclean shutdown: a write to the disk is hanging".to_owned(),
+        ));
     }
-    for thread in open.committing {
-        let _ = thread.join();
-    }
+    open.committing.wait(Duration::MAX);
     match replica.retire() {
         Ok(()) => tracing::info!("redynamo is now ready to exit, bye bye..."),
         Err(error) => return Err(StartError(format!("unclean shutdown: {error}"))),
@@ -472,19 +465,21 @@ fn replica_over(
 }
 
 /// Starts the committer's threads: one for commits, and one for syncs and store maintenance.
-fn start_committing(committer: &Committer) -> Result<Vec<JoinHandle<()>>, StartError> {
+fn start_committing(committer: &Committer) -> Result<WaitGroup, StartError> {
     committer.let_waiters_lead();
-    let (commits, syncs) = (committer.clone(), committer.clone());
-    let thread = |name: &str, work: Box<dyn FnOnce() + Send>| {
-        std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(work)
-            .map_err(StartError::because)
+    let (threads, token) = WaitGroup::new();
+    let start = |name: &str, work: fn(&Committer)| {
+        let (committer, token) = (committer.clone(), token.clone());
+        let run = move || {
+            work(&committer);
+            drop((committer, token));
+        };
+        let thread = std::thread::Builder::new().name(name.to_owned());
+        thread.spawn(run).map_err(StartError::because)
     };
-    Ok(vec![
-        thread("redynamo-commit", Box::new(move || commits.run()))?,
-        thread("redynamo-sync", Box::new(move || syncs.run_sync()))?,
-    ])
+    start("redynamo-commit", Committer::run)?;
+    start("redynamo-sync", Committer::run_sync)?;
+    Ok(threads)
 }
 
 /// Returns this node's own membership record. Generates and stores an id at the first start.

@@ -35,6 +35,9 @@ pub(crate) struct Clients {
     crowd: Turnstile,
     /// Counts the bytes of pending requests and unread replies, for connections with large buffers.
     buffers: Arc<Budget>,
+    /// Set by the first [`Clients::changes`]. Before that, connections do not touch `changed`.
+    is_watched: AtomicBool,
+    changed: Notify,
 }
 
 /// The state of a connection that is shared with other tasks.
@@ -108,6 +111,8 @@ impl Default for Clients {
             large_batches: Turnstile::new(LARGE_BATCH_HOLD),
             crowd: Turnstile::new(CROWDED_BATCH_HOLD),
             buffers: Arc::default(),
+            is_watched: AtomicBool::new(false),
+            changed: Notify::new(),
         }
     }
 }
@@ -200,6 +205,21 @@ impl Clients {
     pub(crate) fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
+            self.note_change();
+        }
+    }
+
+    /// Returns the event that is notified when a client disconnects, blocks or changes its session.
+    pub(super) fn changes(&self) -> &Notify {
+        self.is_watched.store(true, Ordering::Relaxed);
+        &self.changed
+    }
+
+    /// Notifies [`Clients::changes`]. Call it after locking the changed state: the lock orders the accesses to `is_watched`.
+    #[inline]
+    pub(super) fn note_change(&self) {
+        if self.is_watched.load(Ordering::Relaxed) {
+            self.changed.notify_waiters();
         }
     }
 

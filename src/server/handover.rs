@@ -11,10 +11,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use futures_util::future::join;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::clients::{Client, ClientState, Clients};
 use super::observe::system::now_ms;
@@ -25,9 +24,6 @@ use crate::commands::core::session::{ClientMode, Notices};
 use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
 use crate::resp::Reply;
-
-/// How often to check whether the clients have disconnected.
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves clients to other nodes before a shutdown.
 pub(crate) struct Handover {
@@ -120,33 +116,25 @@ impl Handover {
         node.resign().await;
         self.last_notice.store(now_ms(), Ordering::Relaxed);
         // Notify repeatedly, because some clients reconnect to this node before they process the notification.
-        let notified = async {
-            while self
-                .clients
-                .all()
-                .into_iter()
-                .filter(|client| self.notify(client))
-                .count()
-                > 0
-            {
-                sleep(CHECK_INTERVAL).await;
-            }
-        };
-        let ((), _) = join(notified, timeout(REDIRECT_GRACE, self.await_redirected())).await;
+        let notified = node.wait_until(self.clients.changes(), || {
+            let clients = self.clients.all();
+            clients.iter().filter(|client| self.notify(client)).count() == 0
+        });
+        let redirected = timeout(REDIRECT_GRACE, self.await_redirected(node));
+        let ((), _) = join(notified, redirected).await;
         node.drain_forwarded_commands().await;
     }
 
     /// Waits until the cluster-mode clients without maintenance notifications have disconnected.
-    async fn await_redirected(&self) {
+    async fn await_redirected(&self, node: &Node) {
         let is_expected = |client: &Arc<Client>| {
             let state = client.state.lock();
             state.session.mode == ClientMode::Cluster
                 && state.session.notices == Notices::Off
                 && may_move(&state)
         };
-        while self.clients.all().iter().any(is_expected) {
-            sleep(CHECK_INTERVAL).await;
-        }
+        let have_left = || !self.clients.all().iter().any(is_expected);
+        node.wait_until(self.clients.changes(), have_left).await;
     }
 
     /// Asks a client with maintenance notifications enabled to move to another node. Returns whether it is expected to leave.

@@ -5,10 +5,8 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::clients::Clients;
@@ -26,8 +24,6 @@ const KEPT: usize = 16;
 /// Nodes that see the same slot change within one window of this length give its notification the same sequence number, so that
 /// clients can discard duplicates.
 const SAME_MS: u64 = 10_000;
-/// How often the slot watcher checks whether the `Node` was replaced after a store failure.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks changes of the slot map, in order to notify cluster clients.
 pub(super) struct Slots {
@@ -71,21 +67,18 @@ impl Slots {
 
     /// Watches the slot map. When it changes, wakes the cluster-mode clients that have enabled maintenance notifications.
     pub(crate) async fn watch_slots(self: Arc<Self>) {
-        loop {
-            let moved = self.current.get().coordinator.slots_moved().clone();
-            let _ = timeout(CHECK_INTERVAL, moved.notified()).await;
-            if self.note(&self.current.get()) {
-                let wants_notices = |session: &Session| {
-                    session.mode == ClientMode::Cluster && session.notices != Notices::Off
-                };
-                let clients = self
-                    .clients
-                    .all()
-                    .into_iter()
-                    .filter(|client| wants_notices(&client.state.lock().session));
-                clients.for_each(|client| client.moving.notify_one());
+        let notify_clients = |node: &Node| {
+            if !self.note(node) {
+                return;
             }
-        }
+            for client in self.clients.all() {
+                let session = &client.state.lock().session;
+                if session.mode == ClientMode::Cluster && session.notices != Notices::Off {
+                    client.moving.notify_one();
+                }
+            }
+        };
+        self.current.watch_view(notify_clients).await;
     }
 
     /// Returns the notification of moved slots that is due to a client, if any, and records it in the session.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 
 use super::frame::Frame;
 use super::{BackupError, BackupStage, Backups, Site};
@@ -20,7 +20,7 @@ use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
 use crate::ring::partition::Partitions;
 
-/// The interval between checks whether the owners have the restored data.
+/// The pause before the owners are asked again to pull a restored region.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The maximum number of restored regions that their owners are asked to copy from this node at the same time.
 const SIDE_BY_SIDE: usize = 8;
@@ -186,18 +186,15 @@ impl Backups {
 
     /// Waits while restored regions are being handed off to their owners, so that this node does not accumulate the whole backup.
     pub(super) async fn wait_for_handoff(&self) {
-        let mut fewest = usize::MAX;
-        let mut progressed = Instant::now();
-        while progressed.elapsed() < timeouts::node::RESTORE_HANDOFF {
-            let view = self.core.coordinator.view().load_full();
-            let held = self.core.regions_outside(|region| view.holds(region)).len();
-            if held == 0 {
-                return;
+        let core = &self.core;
+        let held = || core.regions_outside(|it| core.view().holds(it)).len();
+        let mut fewest = held();
+        while fewest > 0 {
+            let progress = core.wait_until(&core.handed_off, || held() < fewest);
+            match timeout(timeouts::node::RESTORE_HANDOFF, progress).await {
+                Ok(()) => fewest = fewest.min(held()),
+                Err(_) => return,
             }
-            if held < fewest {
-                (fewest, progressed) = (held, Instant::now());
-            }
-            sleep(PAUSE).await;
         }
     }
 
@@ -215,17 +212,15 @@ impl Backups {
                 .collect()
                 .await;
             regions = left.into_iter().flatten().collect();
-            let view = self.core.coordinator.view().load_full();
-            if regions.is_empty()
-                && self
-                    .core
-                    .regions_outside(|region| view.owns_region(region))
-                    .is_empty()
-            {
-                return;
+            if regions.is_empty() {
+                break;
             }
             sleep(PAUSE).await;
         }
+        let core = &self.core;
+        let is_owned = |region| core.view().owns_region(region);
+        let is_done = || core.is_stopping() || core.regions_outside(is_owned).is_empty();
+        core.wait_until(&core.handed_off, is_done).await;
     }
 }
 
