@@ -59,15 +59,18 @@ pub(crate) fn put_signed(out: &mut impl BufMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-/// Appends an `i128` as 16 big-endian bytes.
-pub(crate) fn put_i128(out: &mut impl BufMut, value: i128) {
-    out.put_i128(value);
-}
-
 /// Appends the length of `bytes` as a varint, then the bytes.
 pub fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);
+}
+
+/// Formats `bytes` as lowercase hexadecimal digits.
+pub(crate) fn to_hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }
 
 /// Decodes values from the front of a buffer, checking each length first. Byte fields are zero-copy slices of the buffer.
@@ -84,33 +87,27 @@ impl Reader {
     }
 
     pub(crate) fn u8(&mut self) -> Decoded<u8> {
-        self.need(1)?;
-        Ok(self.0.get_u8())
+        self.0.try_get_u8().map_err(|_| DecodeError::Truncated)
     }
 
     pub(crate) fn u16(&mut self) -> Decoded<u16> {
-        self.need(2)?;
-        Ok(self.0.get_u16())
+        self.0.try_get_u16().map_err(|_| DecodeError::Truncated)
     }
 
     pub(crate) fn u32(&mut self) -> Decoded<u32> {
-        self.need(4)?;
-        Ok(self.0.get_u32())
+        self.0.try_get_u32().map_err(|_| DecodeError::Truncated)
     }
 
     pub fn u64(&mut self) -> Decoded<u64> {
-        self.need(8)?;
-        Ok(self.0.get_u64())
+        self.0.try_get_u64().map_err(|_| DecodeError::Truncated)
     }
 
     pub(crate) fn u128(&mut self) -> Decoded<u128> {
-        self.need(16)?;
-        Ok(self.0.get_u128())
+        self.0.try_get_u128().map_err(|_| DecodeError::Truncated)
     }
 
     pub(crate) fn i128(&mut self) -> Decoded<i128> {
-        self.need(16)?;
-        Ok(self.0.get_i128())
+        self.0.try_get_i128().map_err(|_| DecodeError::Truncated)
     }
 
     /// Reads a LEB128 number, and rejects more than 64 bits.
@@ -146,6 +143,15 @@ impl Reader {
         }
     }
 
+    /// Reads a count, and then that many items.
+    #[inline]
+    pub(crate) fn list<T, C: FromIterator<T>>(
+        &mut self,
+        mut item: impl FnMut(&mut Reader) -> Decoded<T>,
+    ) -> Decoded<C> {
+        (0..self.count()?).map(|_| item(self)).collect()
+    }
+
     /// Reads length-prefixed bytes without copying them.
     pub fn bytes(&mut self) -> Decoded<Bytes> {
         let len = self.count()?;
@@ -158,7 +164,9 @@ impl Reader {
     }
 
     pub fn take(&mut self, len: usize) -> Decoded<Bytes> {
-        self.need(len)?;
+        if self.0.len() < len {
+            return Err(DecodeError::Truncated);
+        }
         Ok(self.0.split_to(len))
     }
 
@@ -175,14 +183,6 @@ impl Reader {
             Err(DecodeError::Trailing)
         }
     }
-
-    fn need(&self, len: usize) -> Decoded<()> {
-        if self.0.len() < len {
-            Err(DecodeError::Truncated)
-        } else {
-            Ok(())
-        }
-    }
 }
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ mod tests {
             put_varint(&mut out, a);
             put_signed(&mut out, b);
             put_bytes(&mut out, &c);
-            put_i128(&mut out, d);
+            out.put_i128(d);
             let mut reader = Reader::new(out.into());
             prop_assert_eq!(reader.varint(), Ok(a));
             prop_assert_eq!(reader.signed(), Ok(b));

@@ -271,10 +271,8 @@ pub(crate) fn format_17(value: f64) -> String {
     let (digits, power) = printed.split_once('e').unwrap_or((&printed, "0"));
     let power: i32 = power.parse().unwrap_or(0);
     if (-4..17).contains(&power) {
-        return trimmed(&format!(
-            "{value:.*}",
-            usize::try_from(16 - power).unwrap_or(0)
-        ));
+        let text = format!("{value:.*}", usize::try_from(16 - power).unwrap_or(0));
+        return trimmed(&text).to_owned();
     }
     let sign = if power < 0 { '-' } else { '+' };
     format!("{}e{sign}{:02}", trimmed(digits), power.unsigned_abs())
@@ -282,18 +280,17 @@ pub(crate) fn format_17(value: f64) -> String {
 
 /// Formats a double in Redis' human-readable style: 17 decimal places without trailing zeros, and never `-0`.
 pub(crate) fn format_17_places(value: f64) -> String {
-    let text = trimmed(&format!("{value:.17}"));
+    let text = trimmed(&format!("{value:.17}")).to_owned();
     if text == "-0" { "0".to_owned() } else { text }
 }
 
 /// Removes trailing zeros after a decimal point.
-fn trimmed(text: &str) -> String {
-    let cut = if text.contains('.') {
+pub(crate) fn trimmed(text: &str) -> &str {
+    if text.contains('.') {
         text.trim_end_matches('0').trim_end_matches('.')
     } else {
         text
-    };
-    cut.to_owned()
+    }
 }
 
 /// Returns `current + increment` for `INCRBYFLOAT` and `HINCRBYFLOAT`. The text matches Redis on x86-64, which computes in

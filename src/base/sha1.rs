@@ -2,13 +2,11 @@
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
+use super::codec::to_hex;
+
 /// The digest of `text` as 40 hexadecimal digits.
 pub fn sha1_hex(text: &[u8]) -> String {
-    let sum = digest(&SHA1_FOR_LEGACY_USE_ONLY, text);
-    let digits = sum.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
+    to_hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, text).as_ref())
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ impl<T: Wire> Wire for Vec<T> {
     }
 
     fn decode(reader: &mut Reader) -> Decoded<Self> {
-        (0..reader.count()?).map(|_| T::decode(reader)).collect()
+        reader.list(T::decode)
     }
 }
 

@@ -64,13 +64,6 @@ pub(crate) fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &
         .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
 }
 
-/// Decodes the output of [`put_versions`].
-fn read_versions<C: FromIterator<Version>>(reader: &mut Reader) -> Decoded<C> {
-    (0..reader.count()?)
-        .map(|_| Version::read(reader))
-        .collect()
-}
-
 /// The live versions of a row, sorted by dot. The cell of a key's head row also holds the key summary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cell {
@@ -98,7 +91,7 @@ impl RowChange {
 
     pub fn read(reader: &mut Reader) -> Decoded<RowChange> {
         Ok(RowChange {
-            new: read_versions(reader)?,
+            new: reader.list(Version::read)?,
             superseded: read_dots(reader)?,
         })
     }

@@ -5,13 +5,14 @@
 //! rejected.
 
 use bytes::Bytes;
+use subtle::ConstantTimeEq;
 
 use super::cell::Version;
 use super::clock::Clock;
-use super::counter::{Seen, seen_over, share_of};
+use super::counter::{Seen, seen_by_replacing};
 use super::dot::{Dot, put_dots, read_dots};
 use super::payload::Payload;
-use crate::base::codec::{Decoded, Reader};
+use crate::base::codec::{Decoded, Reader, to_hex};
 use crate::base::id::{ClusterId, Db};
 
 const FORMAT: u8 = 1;
@@ -64,12 +65,7 @@ pub struct Context {
 impl Context {
     /// Returns the context of a client that has read `versions`.
     pub fn of(versions: &[Version]) -> Context {
-        let mut seen = seen_over(versions.iter());
-        for version in versions {
-            if let Some((share, state)) = share_of(version) {
-                seen.note(share, version.dot.counter, state.sum);
-            }
-        }
+        let seen = seen_by_replacing(versions.iter());
         let named = versions
             .iter()
             .filter(|version| !matches!(version.payload, Payload::RangeTombstone(_)));
@@ -102,9 +98,8 @@ impl Context {
             .filter(|at| *at > 0)
             .ok_or(ContextError::Malformed)?;
         let (body, given) = raw.split_at(split);
-        // `blake3::Hash` compares in constant time.
-        let expected = blake3::Hash::from_bytes(padded(&tag(sealer, db, name, body)));
-        if expected != blake3::Hash::from_bytes(padded(given)) {
+        // Compare in constant time.
+        if !bool::from(tag(sealer, db, name, body).ct_eq(given)) {
             return Err(ContextError::Foreign);
         }
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
@@ -149,26 +144,6 @@ fn tag(sealer: &Sealer, db: Db, name: &[u8], body: &[u8]) -> [u8; TAG_BYTES] {
     let mut tag = [0; TAG_BYTES];
     hasher.finalize_xof().fill(&mut tag);
     tag
-}
-
-fn padded(tag: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.iter_mut().zip(tag).for_each(|(to, from)| *to = *from);
-    out
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    bytes
-        .iter()
-        .flat_map(|byte| {
-            [
-                DIGITS[usize::from(byte >> 4)],
-                DIGITS[usize::from(byte & 15)],
-            ]
-        })
-        .map(char::from)
-        .collect()
 }
 
 fn from_hex(text: &[u8]) -> Option<Vec<u8>> {

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::cell::Version;
 use super::dot::Dot;
 use super::payload::{CounterShare, Payload};
-use crate::base::codec::{Decoded, Reader, put_i128, put_varint};
+use crate::base::codec::{Decoded, Reader, put_varint};
 
 /// The increments that a write such as `SET` or `DEL` cancelled. For each counter share, identified by its first dot, this holds
 /// the latest version that the write saw: its dot's counter and its sum. The dot's actor is not stored, because all dots of a
@@ -79,7 +79,7 @@ impl Seen {
         for (share, counter, sum) in self.iter() {
             share.put(out);
             put_varint(out, *counter);
-            put_i128(out, *sum);
+            out.put_i128(*sum);
         }
     }
 

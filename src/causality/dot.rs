@@ -50,5 +50,5 @@ pub(crate) fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
 
 /// Decodes the output of [`put_dots`].
 pub(crate) fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
-    (0..reader.count()?).map(|_| Dot::read(reader)).collect()
+    reader.list(Dot::read)
 }

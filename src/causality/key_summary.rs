@@ -117,11 +117,8 @@ impl KeySummary {
         } else {
             Some(Clock::read(reader)?)
         };
-        let parts = (0..reader.count()?)
-            .map(|_| KindSummary::read(reader))
-            .collect::<Decoded<_>>()?;
         Ok(KeySummary {
-            parts,
+            parts: reader.list(KindSummary::read)?,
             hidden,
             remembers: is & REMEMBERS != 0,
             under,
@@ -246,10 +243,7 @@ impl KindSummary {
             part.next_end = reader.varint()?;
         }
         part.digest = reader.u128()?;
-        for _ in 0..reader.count()? {
-            part.highest
-                .push((ActorId(reader.u64()?), reader.varint()?));
-        }
+        part.highest = reader.list(|it| Ok((ActorId(it.u64()?), it.varint()?)))?;
         if kind == Kind::List {
             let bounds = Bounds {
                 first: reader.bytes()?,

@@ -10,9 +10,7 @@ use super::counter::Seen;
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::ScoreReached;
 use super::text::Text;
-use crate::base::codec::{
-    DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint,
-};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
@@ -234,7 +232,7 @@ fn put_share(share: &CounterShare, out: &mut impl BufMut) {
         (Err(_), first) => {
             out.put_u8(SHARE_WIDE);
             put_optional_dot(first, out);
-            put_i128(out, share.sum);
+            out.put_i128(share.sum);
         }
     }
 }

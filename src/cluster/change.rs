@@ -151,10 +151,7 @@ impl LayoutChange {
         incarnation: u64,
         partitions: impl IntoIterator<Item = Partition>,
     ) -> bool {
-        let held = self
-            .holds
-            .entry(owner)
-            .or_insert_with(|| (incarnation, BTreeSet::new()));
+        let held = self.holds.entry(owner).or_default();
         if held.0 < incarnation {
             *held = (incarnation, BTreeSet::new());
         }
@@ -226,7 +223,7 @@ impl LayoutChange {
 
     pub fn read(reader: &mut Reader) -> Decoded<LayoutChange> {
         let next = Layout::decode(&reader.bytes()?)?;
-        let reported = (0..reader.count()?).map(|_| {
+        let reported = reader.list(|reader| {
             let member = NodeId(reader.u64()?);
             let step = match reader.u8()? {
                 1 => LayoutStep::Joint,
@@ -234,15 +231,9 @@ impl LayoutChange {
                 _ => return Err(DecodeError::Unknown("step of a layout change")),
             };
             Ok((member, (reader.varint()?, step)))
-        });
-        let reported = reported.collect::<Decoded<_>>()?;
-        let holds = (0..reader.count()?).map(|_| {
-            Ok((
-                NodeId(reader.u64()?),
-                (reader.varint()?, read_partitions(reader)?),
-            ))
-        });
-        let holds = holds.collect::<Decoded<_>>()?;
+        })?;
+        let holds =
+            reader.list(|it| Ok((NodeId(it.u64()?), (it.varint()?, read_partitions(it)?))))?;
         Ok(LayoutChange {
             next: Arc::new(next),
             reported,
@@ -260,7 +251,5 @@ fn put_partitions(out: &mut impl BufMut, partitions: &BTreeSet<Partition>) {
 }
 
 fn read_partitions(reader: &mut Reader) -> Decoded<BTreeSet<Partition>> {
-    (0..reader.count()?)
-        .map(|_| reader.u16().map(Partition))
-        .collect()
+    reader.list(|it| it.u16().map(Partition))
 }

@@ -177,16 +177,10 @@ impl Layouts {
     /// Decodes the output of [`Layouts::put`]. `with_own` is whether it includes per-database replication factors.
     pub(super) fn read(reader: &mut Reader, with_own: bool) -> Decoded<Layouts> {
         let settled = reader.bytes()?;
-        let settled = if settled.is_empty() {
-            None
-        } else {
-            Some(Arc::new(Layout::decode(&settled)?))
-        };
-        let change = if reader.u8()? != 0 {
-            Some(LayoutChange::read(reader)?)
-        } else {
-            None
-        };
+        let settled = (!settled.is_empty()).then(|| Layout::decode(&settled));
+        let settled = settled.transpose()?.map(Arc::new);
+        let has_change = reader.u8()? != 0;
+        let change = has_change.then(|| LayoutChange::read(reader)).transpose()?;
         let edit = |reader: &mut Reader| {
             let id = NodeId(reader.u64()?);
             let decision = reader.varint()?;
@@ -207,9 +201,7 @@ impl Layouts {
                 },
             ))
         };
-        let edits = (0..reader.count()?)
-            .map(|_| edit(reader))
-            .collect::<Decoded<_>>()?;
+        let edits = reader.list(edit)?;
         let replicas = Some((reader.varint()?, reader.u8()?)).filter(|(decision, _)| *decision > 0);
         let own = |reader: &mut Reader| Ok((Db(reader.u8()?), (reader.varint()?, reader.u8()?)));
         let count = if with_own { reader.count()? } else { 0 };

@@ -379,9 +379,7 @@ impl Membership {
         let partitions =
             Partitions::new(reader.u16()?).ok_or(DecodeError::Invalid("partitions"))?;
         let replicas = reader.u8()?;
-        let members =
-            (0..reader.count()?).map(|_| member(reader).map(|member| (member.id, member)));
-        let members = members.collect::<Decoded<_>>()?;
+        let members = reader.list(|it| member(it).map(|member| (member.id, member)))?;
         let layouts = match format {
             ALIKE | FORMAT => Layouts::read(reader, format == FORMAT)?,
             _ => Layouts::default(),

@@ -227,12 +227,7 @@ impl ClusterView {
                 .or_else(|| first(owners, &|id| live(id).is_some()))
         });
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
-        let of = |partition: Partition| {
-            coordinators
-                .get(usize::from(partition.0))
-                .copied()
-                .flatten()
-        };
+        let of = |partition: Partition| *coordinators.get(usize::from(partition.0))?;
         let slots = SlotMap::new(&ring, &nodes, of);
         let view = ClusterView {
             me,
@@ -325,12 +320,7 @@ impl ClusterView {
 
     /// Returns a region's owners; during a layout change, both the old and the new ones.
     pub(crate) fn holders(&self, region: Region) -> SmallVec<[NodeId; 4]> {
-        let owners = self.ring.owners_of(region);
-        let others = self
-            .pending_owners(region)
-            .iter()
-            .filter(|id| !owners.contains(id));
-        owners.iter().chain(others).copied().collect()
+        union(self.ring.owners_of(region), self.pending_owners(region))
     }
 
     /// Returns whether this node owns a region; during a layout change, in either the old or the new layout.
@@ -347,13 +337,8 @@ impl ClusterView {
 
     /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
     pub(crate) fn sharers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        let owners = self.ring.owners(partition);
-        let pending_owners = self.epoch.pending_owners.get(&partition);
-        let others = pending_owners
-            .into_iter()
-            .flatten()
-            .filter(|id| !owners.contains(id));
-        owners.iter().chain(others).copied().collect()
+        let pending = self.epoch.pending_owners.get(&partition);
+        union(self.ring.owners(partition), pending.map_or(&[], |it| it))
     }
 
     /// Returns the replicas for a command in `region`: the live owners in order, then an available stand-in for each owner that
@@ -587,6 +572,12 @@ impl ClusterView {
     pub(crate) fn is_alone(&self) -> bool {
         self.nodes.len() == 1
     }
+}
+
+/// Returns `owners`, followed by the nodes of `pending` that are not among them.
+fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
+    let others = pending.iter().filter(|id| !owners.contains(id));
+    owners.iter().chain(others).copied().collect()
 }
 
 #[cfg(test)]

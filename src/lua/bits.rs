@@ -2,6 +2,7 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
+use super::parameters::number;
 use super::{Failure, library};
 
 /// Unary and binary bit operations.
@@ -73,15 +74,5 @@ fn answer(bits: u32) -> Result<Vec<Value>, Failure> {
 
 /// Returns the low 32 bits of argument `at`, rounding half to even as LuaBitOp does.
 fn bits(name: &str, args: &MultiValue, at: usize) -> Result<u32, Failure> {
-    match args.get(at).and_then(super::values::number) {
-        Some(number) => Ok((number + 6_755_399_441_055_744.0).to_bits() as u32),
-        None => {
-            let got = args.get(at).map_or("no value", super::values::type_name);
-            Err(format!(
-                "bad argument #{} to '{name}' (number expected, got {got})",
-                at + 1
-            )
-            .into())
-        }
-    }
+    Ok((number(name, args, at)? + 6_755_399_441_055_744.0).to_bits() as u32)
 }

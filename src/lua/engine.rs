@@ -5,7 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mlua::{Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use mlua::{
+    FromLuaMulti, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table,
+    Value, VmState,
+};
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
@@ -70,7 +73,7 @@ pub(crate) fn load(
     program: &Program,
     overseer: Arc<dyn Overseer>,
 ) -> Result<Vec<super::functions::Function>, String> {
-    let mut functions = Err("ERR No functions registered".to_owned());
+    let mut functions = Ok(Vec::new());
     with_engine(|engine| {
         *engine.watch.overseer.borrow_mut() = Some(overseer);
         let made = engine.made(program, true);
@@ -79,17 +82,12 @@ pub(crate) fn load(
             Made::Library(registered) => {
                 read_functions(&registered).map_err(|error| format!("ERR {error}"))
             }
-            Made::Script(_) => Err("ERR No functions registered".into()),
+            Made::Script(_) => Ok(Vec::new()),
         });
         Reply::Nil
     });
-    functions.and_then(|found| {
-        if found.is_empty() {
-            Err("ERR No functions registered".into())
-        } else {
-            Ok(found)
-        }
-    })
+    let found = Some(functions?).filter(|found| !found.is_empty());
+    found.ok_or_else(|| "ERR No functions registered".into())
 }
 
 fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
@@ -344,11 +342,7 @@ impl Engine {
                 answer.ok_or_else(|| mlua::Error::runtime(ENDED))
             })?;
             lua.set_memory_limit(most_memory(lua))?;
-            let may_give_many = run
-                .program
-                .text
-                .windows(SPREADS.len())
-                .any(|word| word == SPREADS);
+            let may_give_many = memchr::memmem::find(&run.program.text, SPREADS).is_some();
             self.launch.call((
                 body,
                 call,
@@ -531,10 +525,9 @@ fn native(
 ) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.raw_set("json", json.functions(lua)?)?;
-    native.raw_set(
-        "new_json",
-        lua.create_function(|lua, ()| Json::default().functions(lua))?,
-    )?;
+    define(lua, &native, "new_json", |lua, ()| {
+        Json::default().functions(lua)
+    })?;
     native.raw_set("msgpack", msgpack::functions(lua)?)?;
     native.raw_set("struct", structs::functions(lua)?)?;
     native.raw_set("bit", bits::functions(lua)?)?;
@@ -547,55 +540,31 @@ fn native(
     native.raw_set("clock", os.raw_get::<Function>("clock")?)?;
     os.clear()?;
     native.raw_set("json_array", Json::array_metatable(lua)?)?;
-    let sha1 = lua.create_function(|lua, text: Value| {
+    define(lua, &native, "sha1hex", |lua, text: Value| {
         let text = lua.coerce_string(text)?;
-        Ok(sha1_hex(
-            text.as_ref()
-                .map(|text| text.as_bytes())
-                .as_deref()
-                .unwrap_or_default(),
-        ))
+        Ok(text.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes())))
     })?;
-    native.raw_set("sha1hex", sha1)?;
-    native.raw_set(
-        "log",
-        lua.create_function(|_, (level, text): (i64, mlua::LuaString)| {
-            log(level, &text);
-            Ok(())
-        })?,
-    )?;
+    define(lua, &native, "log", |_, (level, text)| {
+        log(level, &text);
+        Ok(())
+    })?;
     let random = Rc::new(Random::default());
     let next = random.clone();
-    native.raw_set("random", lua.create_function(move |_, ()| Ok(next.next()))?)?;
-    native.raw_set(
-        "seed",
-        lua.create_function(move |_, seed: f64| {
-            random.seed(seed as i64 as i32);
-            Ok(())
-        })?,
-    )?;
-    native.raw_set("where", lua.create_function(|lua, ()| Ok(place(lua)))?)?;
-    let compiler =
-        lua.create_function(|lua, (text, name): (mlua::LuaString, mlua::LuaString)| {
-            Ok(
-                match compile(lua, &text.as_bytes(), &name.to_string_lossy()) {
-                    Ok(made) => (Some(made), None),
-                    Err(why) => (None, Some(why)),
-                },
-            )
-        })?;
-    native.raw_set("compile", compiler)?;
-    native.raw_set(
-        "reveal",
-        lua.create_function(|lua, what: Value| reveal(lua, what))?,
-    )?;
-    let watch = watch.clone();
-    native.raw_set(
-        "ended",
-        lua.create_function(move |_, ()| Ok(watch.has_ended()))?,
-    )?;
-    let protocol = protocol.clone();
-    let speak = lua.create_function(move |_, version: Option<f64>| {
+    define(lua, &native, "random", move |_, ()| Ok(next.next()))?;
+    define(lua, &native, "seed", move |_, seed: f64| {
+        random.seed(seed as i64 as i32);
+        Ok(())
+    })?;
+    define(lua, &native, "where", |lua, ()| Ok(place(lua)))?;
+    define(lua, &native, "compile", |lua, args| {
+        let (text, name): (mlua::LuaString, mlua::LuaString) = args;
+        let made = compile(lua, &text.as_bytes(), &name.to_string_lossy());
+        Ok(made.map_or_else(|why| (None, Some(why)), |made| (Some(made), None)))
+    })?;
+    define(lua, &native, "reveal", reveal)?;
+    let (watch, protocol) = (watch.clone(), protocol.clone());
+    define(lua, &native, "ended", move |_, ()| Ok(watch.has_ended()))?;
+    define(lua, &native, "speak", move |_, version: Option<f64>| {
         let chosen = match version {
             Some(2.0) => Protocol::Resp2,
             Some(3.0) => Protocol::Resp3,
@@ -604,9 +573,18 @@ fn native(
         protocol.set(chosen);
         Ok(true)
     })?;
-    native.raw_set("speak", speak)?;
     native.raw_set("many", lua.create_table()?)?;
     Ok(native)
+}
+
+/// Adds a function to `table`.
+fn define<A: FromLuaMulti, R: IntoLuaMulti>(
+    lua: &Lua,
+    table: &Table,
+    name: &str,
+    function: impl Fn(&Lua, A) -> mlua::Result<R> + 'static,
+) -> mlua::Result<()> {
+    table.raw_set(name, lua.create_function(function)?)
 }
 
 fn log(level: i64, text: &mlua::LuaString) {

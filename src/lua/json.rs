@@ -9,6 +9,7 @@ use std::rc::Rc;
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::number::put_number;
+use super::parameters::{expected, string, whole};
 use super::{Failure, is_too_long, library};
 use crate::base::num::parse_f64;
 
@@ -75,32 +76,24 @@ impl Json {
         self.0.get().unwrap_or(DEFAULT)
     }
 
-    fn set(&self, change: impl FnOnce(&mut Settings)) {
-        let mut settings = self.settings();
-        change(&mut settings);
-        self.0.set(Some(settings));
-    }
-
     /// Builds the function table of the `cjson` library.
     pub(super) fn functions(&self, lua: &Lua) -> mlua::Result<Table> {
         let table = lua.create_table()?;
         let json = self.clone();
         library(lua, &table, "encode", move |lua, args| {
-            let [value] = exactly_one("encode", args)?;
+            let value = exactly_one("encode", &args)?;
             let mut writer = Writer {
                 array_metatable: lua.named_registry_value(ARRAY_MARK)?,
                 settings: json.settings(),
                 out: Vec::with_capacity(128),
             };
-            writer.value(&value, 0)?;
+            writer.value(value, 0)?;
             Ok(vec![Value::String(lua.create_string(&writer.out)?)])
         })?;
         let json = self.clone();
         library(lua, &table, "decode", move |lua, args| {
-            let [value] = exactly_one("decode", args)?;
-            let text = lua
-                .coerce_string(value.clone())?
-                .ok_or_else(|| expected("decode", 1, "string", &value))?;
+            exactly_one("decode", &args)?;
+            let text = string(lua, "decode", &args, 0)?;
             let text = text.as_bytes();
             if text.len() >= 2 && (text[0] == 0 || text[1] == 0) {
                 return Err("JSON parser does not support UTF-16 or UTF-32".into());
@@ -119,114 +112,90 @@ impl Json {
                 other => Err(reader.unexpected("the end", other)),
             }
         })?;
-        self.settings_of_encoding(lua, &table)?;
-        self.settings_of_decoding(lua, &table)?;
+        for name in SETTING_FUNCTIONS {
+            let json = self.clone();
+            library(lua, &table, name, move |lua, args| {
+                let mut settings = json.settings();
+                let values = settings.configure(lua, name, &args);
+                json.0.set(Some(settings));
+                values
+            })?;
+        }
         Ok(table)
     }
+}
 
-    fn settings_of_encoding(&self, lua: &Lua, table: &Table) -> mlua::Result<()> {
-        let json = self.clone();
-        library(lua, table, "encode_sparse_array", move |_, args| {
-            let convert = args.front();
-            let ratio = args.get(1);
-            let safe = args.get(2);
-            if let Some(convert) = truth(convert, "encode_sparse_array")? {
-                json.set(|settings| settings.sparse_convert = convert);
+/// The functions that change a setting and return its value.
+const SETTING_FUNCTIONS: [&str; 8] = [
+    "encode_sparse_array",
+    "encode_max_depth",
+    "encode_number_precision",
+    "encode_keep_buffer",
+    "encode_invalid_numbers",
+    "decode_max_depth",
+    "decode_array_with_array_mt",
+    "decode_invalid_numbers",
+];
+
+impl Settings {
+    /// Runs one of the [`SETTING_FUNCTIONS`]. The arguments before an invalid one still take effect.
+    fn configure(
+        &mut self,
+        lua: &Lua,
+        name: &str,
+        args: &MultiValue,
+    ) -> Result<Vec<Value>, Failure> {
+        let flag = |setting: &mut bool| {
+            *setting = truth(name, args)?.unwrap_or(*setting);
+            Ok::<_, Failure>(Value::Boolean(*setting))
+        };
+        let integer = |setting: &mut i64, at, least: i64, most: i32| {
+            let value = whole(name, args, at)?.unwrap_or(*setting);
+            if !(least..=most.into()).contains(&value) {
+                let why = format!("expected integer between {least} and {most}");
+                return Err(format!("bad argument #1 to '{name}' ({why})").into());
             }
-            if let Some(ratio) = integer(ratio, "encode_sparse_array", 2, 0, i32::MAX.into())? {
-                json.set(|settings| settings.sparse_ratio = ratio);
-            }
-            if let Some(safe) = integer(safe, "encode_sparse_array", 3, 0, i32::MAX.into())? {
-                json.set(|settings| settings.sparse_safe = safe);
-            }
-            let now = json.settings();
-            Ok(vec![
-                Value::Boolean(now.sparse_convert),
-                Value::Number(now.sparse_ratio as f64),
-                Value::Number(now.sparse_safe as f64),
-            ])
-        })?;
-        let json = self.clone();
-        library(lua, table, "encode_max_depth", move |_, args| {
-            if let Some(depth) = integer(args.front(), "encode_max_depth", 1, 1, i32::MAX.into())? {
-                json.set(|settings| settings.encode_depth = depth);
-            }
-            Ok(vec![Value::Number(json.settings().encode_depth as f64)])
-        })?;
-        let json = self.clone();
-        library(lua, table, "encode_number_precision", move |_, args| {
-            if let Some(digits) = integer(args.front(), "encode_number_precision", 1, 1, 14)? {
-                json.set(|settings| settings.precision = digits);
-            }
-            Ok(vec![Value::Number(json.settings().precision as f64)])
-        })?;
-        let json = self.clone();
-        library(lua, table, "encode_keep_buffer", move |_, args| {
-            if let Some(keep) = truth(args.front(), "encode_keep_buffer")? {
-                json.set(|settings| settings.keep_buffer = keep);
-            }
-            Ok(vec![Value::Boolean(json.settings().keep_buffer)])
-        })?;
-        let json = self.clone();
-        library(lua, table, "encode_invalid_numbers", move |lua, args| {
-            let is_null =
-                matches!(args.front(), Some(Value::String(word)) if word.as_bytes() == *b"null");
-            if is_null {
-                json.set(|settings| settings.encode_invalid = Invalid::Null);
-            } else if let Some(write) = truth(args.front(), "encode_invalid_numbers")? {
-                let invalid = if write {
-                    Invalid::Write
-                } else {
-                    Invalid::Refuse
+            *setting = value;
+            Ok::<_, Failure>(Value::Number(value as f64))
+        };
+        Ok(match name {
+            "encode_sparse_array" => vec![
+                flag(&mut self.sparse_convert)?,
+                integer(&mut self.sparse_ratio, 1, 0, i32::MAX)?,
+                integer(&mut self.sparse_safe, 2, 0, i32::MAX)?,
+            ],
+            "encode_max_depth" => vec![integer(&mut self.encode_depth, 0, 1, i32::MAX)?],
+            "encode_number_precision" => vec![integer(&mut self.precision, 0, 1, 14)?],
+            "encode_keep_buffer" => vec![flag(&mut self.keep_buffer)?],
+            "decode_max_depth" => vec![integer(&mut self.decode_depth, 0, 1, i32::MAX)?],
+            "decode_array_with_array_mt" => vec![flag(&mut self.mark_arrays)?],
+            "decode_invalid_numbers" => vec![flag(&mut self.decode_invalid)?],
+            _ => {
+                self.encode_invalid = match args.front() {
+                    Some(Value::String(word)) if word.as_bytes() == *b"null" => Invalid::Null,
+                    _ => match truth(name, args)? {
+                        Some(true) => Invalid::Write,
+                        Some(false) => Invalid::Refuse,
+                        None => self.encode_invalid,
+                    },
                 };
-                json.set(|settings| settings.encode_invalid = invalid);
+                vec![match self.encode_invalid {
+                    Invalid::Null => Value::String(lua.create_string("null")?),
+                    now => Value::Boolean(now == Invalid::Write),
+                }]
             }
-            Ok(vec![match json.settings().encode_invalid {
-                Invalid::Null => Value::String(lua.create_string("null")?),
-                now => Value::Boolean(now == Invalid::Write),
-            }])
-        })
-    }
-
-    fn settings_of_decoding(&self, lua: &Lua, table: &Table) -> mlua::Result<()> {
-        let json = self.clone();
-        library(lua, table, "decode_max_depth", move |_, args| {
-            if let Some(depth) = integer(args.front(), "decode_max_depth", 1, 1, i32::MAX.into())? {
-                json.set(|settings| settings.decode_depth = depth);
-            }
-            Ok(vec![Value::Number(json.settings().decode_depth as f64)])
-        })?;
-        let json = self.clone();
-        library(lua, table, "decode_array_with_array_mt", move |_, args| {
-            if let Some(mark) = truth(args.front(), "decode_array_with_array_mt")? {
-                json.set(|settings| settings.mark_arrays = mark);
-            }
-            Ok(vec![Value::Boolean(json.settings().mark_arrays)])
-        })?;
-        let json = self.clone();
-        library(lua, table, "decode_invalid_numbers", move |_, args| {
-            if let Some(take) = truth(args.front(), "decode_invalid_numbers")? {
-                json.set(|settings| settings.decode_invalid = take);
-            }
-            Ok(vec![Value::Boolean(json.settings().decode_invalid)])
         })
     }
 }
 
-fn exactly_one(name: &str, args: MultiValue) -> Result<[Value; 1], Failure> {
-    let args: Vec<Value> = args.into_iter().collect();
-    args.try_into()
-        .map_err(|_| format!("bad argument #1 to '{name}' (expected 1 argument)").into())
-}
-
-fn expected(name: &str, at: usize, what: &str, got: &Value) -> Failure {
-    let got = super::values::type_name(got);
-    format!("bad argument #{at} to '{name}' ({what} expected, got {got})").into()
+fn exactly_one<'a>(name: &str, args: &'a MultiValue) -> Result<&'a Value, Failure> {
+    let only = args.front().filter(|_| args.len() == 1);
+    only.ok_or_else(|| format!("bad argument #1 to '{name}' (expected 1 argument)").into())
 }
 
 /// Parses the argument of an on/off setting. Returns `None` if the script only queries the setting.
-fn truth(value: Option<&Value>, name: &str) -> Result<Option<bool>, Failure> {
-    match value {
+fn truth(name: &str, args: &MultiValue) -> Result<Option<bool>, Failure> {
+    match args.front() {
         None | Some(Value::Nil) => Ok(None),
         Some(Value::Boolean(value)) => Ok(Some(*value)),
         Some(Value::String(word)) => match &*word.as_bytes() {
@@ -237,31 +206,7 @@ fn truth(value: Option<&Value>, name: &str) -> Result<Option<bool>, Failure> {
                 Err(format!("bad argument #1 to '{name}' (invalid option '{other}')").into())
             }
         },
-        Some(other) => Err(expected(name, 1, "string", other)),
-    }
-}
-
-fn integer(
-    value: Option<&Value>,
-    name: &str,
-    at: usize,
-    least: i64,
-    most: i64,
-) -> Result<Option<i64>, Failure> {
-    let value = match value {
-        None | Some(Value::Nil) => return Ok(None),
-        Some(value) => {
-            super::values::number(value).ok_or_else(|| expected(name, at, "number", value))?
-        }
-    };
-    let whole = value as i64;
-    if (least..=most).contains(&whole) {
-        Ok(Some(whole))
-    } else {
-        Err(
-            format!("bad argument #1 to '{name}' (expected integer between {least} and {most})")
-                .into(),
-        )
+        Some(_) => Err(expected(name, args, 0, "string")),
     }
 }
 
@@ -320,10 +265,9 @@ impl Writer {
             }
             _ => {
                 self.out.push(b'{');
-                let mut first = true;
-                for pair in table.pairs::<Value, Value>() {
+                for (at, pair) in table.pairs::<Value, Value>().enumerate() {
                     let (key, value) = pair?;
-                    if !std::mem::take(&mut first) {
+                    if at > 0 {
                         self.out.push(b',');
                     }
                     self.key(&key)?;

@@ -12,6 +12,7 @@ pub(crate) mod functions;
 mod json;
 mod msgpack;
 mod number;
+mod parameters;
 mod program;
 mod random;
 mod structs;

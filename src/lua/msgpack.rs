@@ -2,6 +2,7 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
+use super::parameters::{string, whole};
 use super::{Failure, is_too_long, library};
 
 /// Tables nested deeper than this are packed as nil, so that packing a cyclic table terminates.
@@ -23,7 +24,7 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         Ok(vec![Value::String(lua.create_string(&out)?)])
     })?;
     library(lua, &table, "unpack", |lua, args| {
-        let text = text(lua, "unpack", &args)?;
+        let text = string(lua, "unpack", &args, 0)?;
         unpack_all(
             lua,
             &text.as_bytes(),
@@ -33,45 +34,17 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         .map(|(values, _)| values)
     })?;
     library(lua, &table, "unpack_one", |lua, args| {
-        let offset = whole(&args, 1, "unpack_one")?.unwrap_or(0);
+        let offset = whole("unpack_one", &args, 1)?.unwrap_or(0);
         unpack_some(lua, "unpack_one", &args, 1, offset)
     })?;
     library(lua, &table, "unpack_limit", |lua, args| {
-        let limit = whole(&args, 1, "unpack_limit")?;
+        let limit = whole("unpack_limit", &args, 1)?;
         let limit =
             limit.ok_or("bad argument #2 to 'unpack_limit' (number expected, got no value)")?;
-        let offset = whole(&args, 2, "unpack_limit")?.unwrap_or(0);
+        let offset = whole("unpack_limit", &args, 2)?.unwrap_or(0);
         unpack_some(lua, "unpack_limit", &args, limit, offset)
     })?;
     Ok(table)
-}
-
-fn text(lua: &Lua, name: &str, args: &MultiValue) -> Result<mlua::LuaString, Failure> {
-    let value = args.front().cloned().unwrap_or_default();
-    let got = if args.is_empty() {
-        "no value"
-    } else {
-        super::values::type_name(&value)
-    };
-    let text = lua.coerce_string(value)?;
-    text.ok_or_else(|| format!("bad argument #1 to '{name}' (string expected, got {got})").into())
-}
-
-fn whole(args: &MultiValue, at: usize, name: &str) -> Result<Option<i64>, Failure> {
-    match args.get(at) {
-        None | Some(Value::Nil) => Ok(None),
-        Some(value) => match super::values::number(value) {
-            Some(number) => Ok(Some(number as i64)),
-            None => {
-                let got = super::values::type_name(value);
-                Err(format!(
-                    "bad argument #{} to '{name}' (number expected, got {got})",
-                    at + 1
-                )
-                .into())
-            }
-        },
-    }
 }
 
 /// Unpacks up to `limit` values from `offset`. Returns the next offset (-1 at the end), followed by the values.
@@ -82,7 +55,7 @@ fn unpack_some(
     limit: i64,
     offset: i64,
 ) -> Result<Vec<Value>, Failure> {
-    let text = text(lua, name, args)?;
+    let text = string(lua, name, args, 0)?;
     let text = text.as_bytes();
     let (Ok(most), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
         return Err(format!(
@@ -171,35 +144,19 @@ fn pack_number(number: f64, out: &mut Vec<u8>) {
 }
 
 fn pack_integer(value: i64, out: &mut Vec<u8>) {
-    match value {
-        -32..=127 => out.push(value as u8),
-        128..=0xff => out.extend([0xcc, value as u8]),
-        256..=0xffff => {
-            out.push(0xcd);
-            out.extend((value as u16).to_be_bytes());
-        }
-        0x1_0000..=0xffff_ffff => {
-            out.push(0xce);
-            out.extend((value as u32).to_be_bytes());
-        }
-        0x1_0000_0000.. => {
-            out.push(0xcf);
-            out.extend(value.to_be_bytes());
-        }
-        -128..=-33 => out.extend([0xd0, value as u8]),
-        -32_768..=-129 => {
-            out.push(0xd1);
-            out.extend((value as i16).to_be_bytes());
-        }
-        -2_147_483_648..=-32_769 => {
-            out.push(0xd2);
-            out.extend((value as i32).to_be_bytes());
-        }
-        _ => {
-            out.push(0xd3);
-            out.extend(value.to_be_bytes());
-        }
-    }
+    let (mark, width) = match value {
+        -32..=127 => return out.push(value as u8),
+        128..=0xff => (0xcc, 1),
+        256..=0xffff => (0xcd, 2),
+        0x1_0000..=0xffff_ffff => (0xce, 4),
+        0x1_0000_0000.. => (0xcf, 8),
+        -128..=-33 => (0xd0, 1),
+        -32_768..=-129 => (0xd1, 2),
+        -2_147_483_648..=-32_769 => (0xd2, 4),
+        _ => (0xd3, 8),
+    };
+    out.push(mark);
+    out.extend(&value.to_be_bytes()[8 - width..]);
 }
 
 /// Writes a MessagePack length header. A length less than `below` is ORed into the type byte `mark`. Longer lengths use `marks`,
@@ -311,27 +268,20 @@ impl Reader<'_> {
     }
 
     fn other(&mut self, mark: u8, depth: usize) -> Result<Value, Failure> {
-        let short = usize::from(mark);
+        let length = match mark {
+            0xc0 => return Ok(Value::Nil),
+            0xc2 | 0xc3 => return Ok(Value::Boolean(mark == 0xc3)),
+            0x80..=0x9f => usize::from(mark & 15),
+            0xa0..=0xbf => usize::from(mark & 31),
+            0xd9 => self.length(1)?,
+            0xda | 0xdc | 0xde => self.length(2)?,
+            0xdb | 0xdd | 0xdf => self.length(4)?,
+            _ => return Err("Bad data format in input.".into()),
+        };
         match mark {
-            0xc0 => Ok(Value::Nil),
-            0xc2 => Ok(Value::Boolean(false)),
-            0xc3 => Ok(Value::Boolean(true)),
-            0xa0..=0xbf => self.string(short & 31),
-            0xd9..=0xdb => {
-                let length = self.length(1 << (mark - 0xd9))?;
-                self.string(length)
-            }
-            0x90..=0x9f => self.array(short & 15, depth),
-            0xdc | 0xdd => {
-                let length = self.length(2 << (mark - 0xdc))?;
-                self.array(length, depth)
-            }
-            0x80..=0x8f => self.map(short & 15, depth),
-            0xde | 0xdf => {
-                let length = self.length(2 << (mark - 0xde))?;
-                self.map(length, depth)
-            }
-            _ => Err("Bad data format in input.".into()),
+            0x80..=0x8f | 0xde | 0xdf => self.map(length, depth),
+            0x90..=0x9f | 0xdc | 0xdd => self.array(length, depth),
+            _ => self.string(length),
         }
     }
 

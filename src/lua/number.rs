@@ -1,5 +1,7 @@
 //! Formats numbers like C's `%.14g`, as Lua and its libraries do.
 
+use crate::base::num::trimmed;
+
 /// Appends the finite number `value` with at most `digits` significant digits.
 pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {
     if value.fract() == 0.0
@@ -19,15 +21,6 @@ pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {
     }
     let decimals = (places as i32 - exponent) as usize;
     out.extend(trimmed(&format!("{value:.decimals$}")).bytes());
-}
-
-/// Removes trailing zeros after the decimal point.
-fn trimmed(text: &str) -> &str {
-    if text.contains('.') {
-        text.trim_end_matches('0').trim_end_matches('.')
-    } else {
-        text
-    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
+use super::parameters::{number, string, whole};
 use super::{Failure, is_too_long, library};
 
 /// The maximum integer width in bytes. Bytes beyond the eighth are zero.
@@ -39,10 +40,7 @@ struct Format<'a> {
 
 impl Format<'_> {
     fn new(text: &[u8]) -> Format<'_> {
-        let end = text
-            .iter()
-            .position(|&byte| byte == 0)
-            .unwrap_or(text.len());
+        let end = memchr::memchr(0, text).unwrap_or(text.len());
         Format {
             text: text.get(..end).unwrap_or_default(),
             at: 0,
@@ -164,26 +162,6 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-fn missing(name: &str, args: &MultiValue, at: usize, what: &str) -> Failure {
-    let got = args.get(at).map_or("no value", super::values::type_name);
-    format!(
-        "bad argument #{} to '{name}' ({what} expected, got {got})",
-        at + 1
-    )
-    .into()
-}
-
-fn string(lua: &Lua, name: &str, args: &MultiValue, at: usize) -> Result<mlua::LuaString, Failure> {
-    let text = lua.coerce_string(args.get(at).cloned().unwrap_or_default())?;
-    text.ok_or_else(|| missing(name, args, at, "string"))
-}
-
-fn number(name: &str, args: &MultiValue, at: usize) -> Result<f64, Failure> {
-    args.get(at)
-        .and_then(super::values::number)
-        .ok_or_else(|| missing(name, args, at, "number"))
-}
-
 fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let text = string(lua, "pack", &args, 0)?;
     let text = text.as_bytes();
@@ -243,14 +221,11 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let text = string(lua, "unpack", &args, 0)?;
     let data = string(lua, "unpack", &args, 1)?;
     let (text, data) = (text.as_bytes(), data.as_bytes());
-    let from = match args.get(2) {
-        None | Some(Value::Nil) => 1.0,
-        Some(_) => number("unpack", &args, 2)?,
-    };
-    if from as i64 == 0 {
+    let from = whole("unpack", &args, 2)?.unwrap_or(1);
+    if from == 0 {
         return Err("bad argument #3 to 'unpack' (offset must be 1 or greater)".into());
     }
-    let mut at = usize::try_from((from as i64).saturating_sub(1)).map_err(|_| SHORT)?;
+    let mut at = usize::try_from(from.saturating_sub(1)).map_err(|_| SHORT)?;
     let mut format = Format::new(&text);
     let mut values = Vec::new();
     while let Some((field, mut size, skipped)) = format.next("unpack", at)? {
@@ -261,22 +236,10 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
             Field::Nothing | Field::Skip => {}
             Field::Integer { signed } => values.push(Value::Number(integer(taken, big, signed))),
             Field::Float => {
-                let bytes: [u8; 4] = taken.try_into().map_err(|_| SHORT)?;
-                let value = if big {
-                    f32::from_be_bytes(bytes)
-                } else {
-                    f32::from_le_bytes(bytes)
-                };
+                let value = f32::from_bits(unsigned(taken, big) as u32);
                 values.push(Value::Number(value.into()));
             }
-            Field::Double => {
-                let bytes: [u8; 8] = taken.try_into().map_err(|_| SHORT)?;
-                values.push(Value::Number(if big {
-                    f64::from_be_bytes(bytes)
-                } else {
-                    f64::from_le_bytes(bytes)
-                }));
-            }
+            Field::Double => values.push(Value::Number(f64::from_bits(unsigned(taken, big)))),
             Field::Chars => {
                 if size == 0 {
                     let length = values.pop().and_then(|value| super::values::number(&value));
@@ -304,12 +267,7 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
 }
 
 fn integer(bytes: &[u8], big: bool, signed: bool) -> f64 {
-    let join = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
-    let value = if big {
-        bytes.iter().fold(0, join)
-    } else {
-        bytes.iter().rev().fold(0, join)
-    };
+    let value = unsigned(bytes, big);
     if !signed {
         return value as f64;
     }
@@ -318,5 +276,15 @@ fn integer(bytes: &[u8], big: bool, signed: bool) -> f64 {
         0.0
     } else {
         ((value << spare) as i64 >> spare) as f64
+    }
+}
+
+/// Reads the low 64 bits of a big-endian or little-endian number.
+fn unsigned(bytes: &[u8], big: bool) -> u64 {
+    let join = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
+    if big {
+        bytes.iter().fold(0, join)
+    } else {
+        bytes.iter().rev().fold(0, join)
     }
 }

@@ -132,25 +132,17 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
             }
             single(lua, "map", Value::Table(map))
         }
-        Reply::Pairs(pairs) if rich => {
+        Reply::Map(pairs) | Reply::Pairs(pairs) if !rich => {
+            let items = pairs.iter().flat_map(|(first, second)| [first, second]);
+            list(lua, items, protocol)
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
             let table = lua.create_table()?;
             for (at, (first, second)) in pairs.iter().enumerate() {
                 table.raw_set(at + 1, list(lua, [first, second], protocol)?)?;
             }
             Ok(Value::Table(table))
         }
-        Reply::Named(pairs) => {
-            let table = lua.create_table()?;
-            for (at, (first, second)) in pairs.iter().enumerate() {
-                table.raw_set(at + 1, list(lua, [first, second], protocol)?)?;
-            }
-            Ok(Value::Table(table))
-        }
-        Reply::Map(pairs) | Reply::Pairs(pairs) => list(
-            lua,
-            pairs.iter().flat_map(|(first, second)| [first, second]),
-            protocol,
-        ),
         Reply::Double(number) if rich => single(lua, "double", Value::Number(*number)),
         Reply::Double(number) => string(format_f64(*number).as_bytes()),
         Reply::Decimal(digits) if rich => single(

@@ -155,9 +155,7 @@ impl Delta {
             1 => Some(Clock::read(reader)?),
             _ => return Err(DecodeError::Invalid("delta")),
         };
-        let rows = (0..reader.count()?)
-            .map(|_| Ok((reader.bytes()?, RowChange::read(reader)?)))
-            .collect::<Decoded<_>>()?;
+        let rows = reader.list(|it| Ok((it.bytes()?, RowChange::read(it)?)))?;
         let kept = read_dots(reader)?;
         let first = if reader.remaining() > 0 {
             read_dots::<Vec<_>>(reader)?.pop()

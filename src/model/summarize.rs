@@ -89,15 +89,8 @@ pub fn summarize(
 
 /// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`count_row`].
 pub fn recount(before: &Cell, after: &Cell) -> KeySummary {
-    let (hidden, remembers) = before
-        .summary()
-        .map(|summary| (summary.hidden.clone(), summary.remembers))
-        .unwrap_or_default();
-    let mut summary = KeySummary {
-        hidden,
-        remembers,
-        ..KeySummary::default()
-    };
+    let mut summary = before.summary().cloned().unwrap_or_default();
+    (summary.parts, summary.under) = Default::default();
     for clear in fresh_clears(before, after) {
         summary.hidden.get_or_insert_default().join(clear);
     }
@@ -216,6 +209,7 @@ pub(crate) fn indexed_by(head: &[u8], index: &[u8]) -> Option<Bytes> {
 }
 
 /// One row's contribution to its collection's summary.
+#[derive(Default)]
 struct Adds {
     count: u64,
     side: u64,
@@ -226,12 +220,7 @@ struct Adds {
 impl Adds {
     fn of(tag: Tag, cell: &Cell) -> Adds {
         if cell.is_empty() {
-            return Adds {
-                count: 0,
-                side: 0,
-                shares: 0,
-                end: None,
-            };
+            return Adds::default();
         }
         // Evaluate at time 0, so that expired elements count until they are deleted.
         let visible = Visible::of(cell.versions(), 0);

@@ -87,20 +87,9 @@ pub trait RowSource {
 
     /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let mut rows = Vec::new();
-        let mut next = Some(from.clone());
-        while let Some(first) = next {
-            let (page, rest) = self.range(&first, to, limit)?;
-            rows.extend(page);
-            next = rest;
-        }
+        let mut rows = all_pages(from, |first| self.range(first, to, limit))?;
         rows.reverse();
-        let more = (rows.len() > limit)
-            .then(|| {
-                rows.get(limit.saturating_sub(1))
-                    .map(|(row, _)| row.clone())
-            })
-            .flatten();
+        let more = (rows.len() > limit).then(|| rows[limit.saturating_sub(1)].0.clone());
         rows.truncate(limit);
         Ok((rows, more))
     }
@@ -122,25 +111,13 @@ pub trait RowSource {
 
     /// Iterates over a snapshot of one key's rows in `[from, to)`.
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let mut rows = Vec::new();
-        let mut next = Some(from.clone());
-        while let Some(first) = next {
-            let (page, rest) = self.range(&first, to, PAGE)?;
-            rows.extend(page);
-            next = rest;
-        }
+        let rows = all_pages(from, |first| self.range(first, to, PAGE))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Iterates in descending order over a snapshot of one key's rows in `[from, to)`.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let mut rows = Vec::new();
-        let mut next = Some(to.clone());
-        while let Some(end) = next {
-            let (page, rest) = self.range_back(from, &end, PAGE)?;
-            rows.extend(page);
-            next = rest;
-        }
+        let rows = all_pages(to, |end| self.range_back(from, end, PAGE))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
@@ -215,6 +192,20 @@ pub trait RowSource {
 
     /// Sets when a key was last used or how often, whichever is tracked.
     fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
+}
+
+/// Concatenates the pages that `read` returns. Each page names the start of the next one.
+fn all_pages(
+    start: &Bytes,
+    mut read: impl FnMut(&Bytes) -> Result<RowPage, Fault>,
+) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
+    let (mut rows, mut next) = (Vec::new(), Some(start.clone()));
+    while let Some(start) = next {
+        let (page, rest) = read(&start)?;
+        rows.extend(page);
+        next = rest;
+    }
+    Ok(rows)
 }
 
 /// A key's access statistics.

@@ -180,20 +180,13 @@ pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&m
     items.iter().for_each(|item| put(out, item));
 }
 
-pub(super) fn read_all<T>(
-    reader: &mut Reader,
-    mut read: impl FnMut(&mut Reader) -> Decoded<T>,
-) -> Decoded<Vec<T>> {
-    (0..reader.count()?).map(|_| read(reader)).collect()
-}
-
 impl<T: Codec> Codec for Vec<T> {
     fn put(&self, out: &mut BytesMut) {
         put_all(out, self, |out, item| item.put(out));
     }
 
     fn read(reader: &mut Reader) -> Decoded<Self> {
-        read_all(reader, T::read)
+        reader.list(T::read)
     }
 }
 

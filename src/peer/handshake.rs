@@ -20,6 +20,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::codec::{Codec, codec, read_if};
 use super::objection::Objection;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
@@ -125,107 +126,85 @@ pub enum Prover {
 impl HandshakeStep {
     /// Encodes the message into `out`.
     pub fn put(&self, out: &mut BytesMut) {
-        match self {
-            HandshakeStep::Hello(hello) => {
-                out.put_u8(1);
-                out.put_u32(MAGIC);
-                out.put_u16(hello.version);
-                put_bytes(out, hello.cluster_name.as_bytes());
-                out.put_u64(hello.cluster.map_or(0, |cluster| cluster.0));
-                hello.member.put_with(hello.seeks.as_bytes(), out);
-                out.put_slice(&hello.nonce);
-            }
-            HandshakeStep::Challenge { nonce, proof } => {
-                out.put_u8(2);
-                out.put_slice(nonce);
-                out.put_slice(proof);
-            }
-            HandshakeStep::Proof(proof) => {
-                out.put_u8(3);
-                out.put_slice(proof);
-            }
-            HandshakeStep::Welcome {
-                sender,
-                membership,
-                former,
-            } => {
-                match sender {
-                    Some(sender) => {
-                        out.put_u8(8);
-                        out.put_u64(sender.0);
-                    }
-                    None => out.put_u8(4),
-                }
-                put_varint(out, former.map_or(0, |former| former.saturating_add(1)));
-                membership.put(out);
-            }
-            HandshakeStep::NoCluster(sender) => {
-                out.put_u8(9);
-                out.put_u64(sender.0);
-            }
-            HandshakeStep::User(record) => {
-                out.put_u8(7);
-                out.put_slice(&record.encode());
-            }
-            HandshakeStep::Dismissed(why) => {
-                out.put_u8(6);
-                put_bytes(out, why.as_bytes());
-            }
-            HandshakeStep::Refused(why) => {
-                out.put_u8(5);
-                put_bytes(out, why.to_string().as_bytes());
-            }
-        }
+        Codec::put(self, out);
     }
 
     /// Reads what [`HandshakeStep::put`] wrote.
     pub fn read(body: Bytes) -> Decoded<HandshakeStep> {
         let mut reader = Reader::new(body);
-        let reader = &mut reader;
-        let step = match reader.u8()? {
-            1 => {
-                if reader.u32()? != MAGIC {
-                    return Err(DecodeError::Invalid("magic number"));
-                }
-                let version = reader.u16()?;
-                let cluster_name = reader.text()?;
-                let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
-                let (member, seeks) = Member::read_with(reader)?;
-                let seeks = String::from_utf8_lossy(&seeks).into_owned();
-                HandshakeStep::Hello(Hello {
-                    version,
-                    cluster_name,
-                    cluster,
-                    member,
-                    seeks,
-                    nonce: array(reader)?,
-                })
-            }
-            2 => HandshakeStep::Challenge {
-                nonce: array(reader)?,
-                proof: array(reader)?,
-            },
-            3 => HandshakeStep::Proof(array(reader)?),
-            number @ (4 | 8) => {
-                let sender = (number == 8).then(|| reader.u64()).transpose()?.map(NodeId);
-                let former = reader.varint()?.checked_sub(1);
-                HandshakeStep::Welcome {
-                    sender,
-                    former,
-                    membership: Membership::read(reader)?,
-                }
-            }
-            5 => HandshakeStep::Refused(Objection::of_text(reader.text()?)),
-            6 => HandshakeStep::Dismissed(reader.text()?),
-            7 => HandshakeStep::User(UserRecord::read(reader)?),
-            9 => HandshakeStep::NoCluster(NodeId(reader.u64()?)),
-            _ => return Err(DecodeError::Unknown("handshake step")),
-        };
-        if reader.remaining() == 0 {
-            Ok(step)
-        } else {
-            Err(DecodeError::Trailing)
+        let step = Codec::read(&mut reader)?;
+        reader.finish().map(|()| step)
+    }
+}
+
+codec!(enum HandshakeStep: "handshake step" {
+    1 => Hello(hello),
+    2 => Challenge { nonce, proof },
+    3 => Proof(proof),
+    5 => Refused(why),
+    6 => Dismissed(why),
+    7 => User(record),
+    9 => NoCluster(sender),
+} irregular(put_welcome, read_welcome) { 4 8 });
+codec! { Objection, |it, out| it.to_string().put(out), |reader| Objection::of_text(reader.text()?) }
+
+fn put_welcome(step: &HandshakeStep, out: &mut BytesMut) {
+    if let HandshakeStep::Welcome {
+        sender,
+        membership,
+        former,
+    } = step
+    {
+        out.put_u8(if sender.is_some() { 8 } else { 4 });
+        sender.iter().for_each(|sender| out.put_u64(sender.0));
+        put_varint(out, former.map_or(0, |former| former.saturating_add(1)));
+        membership.put(out);
+    }
+}
+
+fn read_welcome(number: u8, reader: &mut Reader) -> Decoded<HandshakeStep> {
+    Ok(HandshakeStep::Welcome {
+        sender: read_if(number == 8, reader)?,
+        former: reader.varint()?.checked_sub(1),
+        membership: Membership::read(reader)?,
+    })
+}
+
+impl Codec for Hello {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u32(MAGIC);
+        out.put_u16(self.version);
+        put_bytes(out, self.cluster_name.as_bytes());
+        out.put_u64(self.cluster.map_or(0, |cluster| cluster.0));
+        self.member.put_with(self.seeks.as_bytes(), out);
+        out.put_slice(&self.nonce);
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Hello> {
+        if reader.u32()? != MAGIC {
+            return Err(DecodeError::Invalid("magic number"));
         }
+        let (version, cluster_name) = (reader.u16()?, reader.text()?);
+        let cluster = Some(reader.u64()?).filter(|id| *id != 0).map(ClusterId);
+        let (member, seeks) = Member::read_with(reader)?;
+        Ok(Hello {
+            version,
+            cluster_name,
+            cluster,
+            member,
+            seeks: String::from_utf8_lossy(&seeks).into_owned(),
+            nonce: Codec::read(reader)?,
+        })
+    }
+}
+
+impl<const N: usize> Codec for [u8; N] {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_slice(self);
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Self> {
+        Self::try_from(&reader.take(N)?[..]).map_err(|_| DecodeError::Truncated)
     }
 }
 
@@ -325,12 +304,6 @@ pub(crate) fn objection_to_welcome(
         .first()
         .filter(|_| are_too_old)
         .map(|it| Objection::TooOld(it.name.clone()))
-}
-
-fn array<const N: usize>(reader: &mut Reader) -> Decoded<[u8; N]> {
-    let mut out = [0; N];
-    out.copy_from_slice(&reader.take(N)?);
-    Ok(out)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::codec::{Codec, codec, put_all, read_all};
+use super::codec::{Codec, codec, put_all};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::dot::{put_dots, read_dots};
@@ -32,12 +32,12 @@ pub(super) fn put_described(out: &mut BytesMut, key_ranges: &[Described]) {
 
 pub(super) fn read_described(reader: &mut Reader) -> Decoded<Vec<Described>> {
     let mut last = Bytes::new();
-    read_all(reader, |reader| {
+    reader.list(|reader| {
         let from = read_name(reader, &last)?;
         let to = read_name(reader, &from)?;
         last = to.clone();
         let said = match reader.u8()? {
-            0 => RangeContents::Rows(read_all(reader, Reader::u128)?),
+            0 => RangeContents::Rows(reader.list(Reader::u128)?),
             1 => RangeContents::Digest(reader.varint()?, reader.u128()?),
             _ => return Err(DecodeError::Unknown("stretch")),
         };
@@ -89,9 +89,9 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
     let rows = Codec::read(reader)?;
-    let lacking = read_all(reader, place)?;
-    let differing = read_all(reader, place)?;
-    let empty = read_all(reader, place)?;
+    let lacking = reader.list(place)?;
+    let differing = reader.list(place)?;
+    let empty = reader.list(place)?;
     let end = Option::<Bytes>::read(reader)?;
     let incarnation = reader.u64()?;
     let reached = end.map(|row| reader.u32().map(|key_range| PageEnd { key_range, row }));
@@ -120,7 +120,7 @@ fn put_held(out: &mut BytesMut, held: &HeldVersions) {
 
 fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
     let mut last = Bytes::new();
-    let rows = read_all(reader, |reader| {
+    let rows = reader.list(|reader| {
         last = read_name(reader, &last)?;
         Ok((last.clone(), read_dots(reader)?))
     })?;

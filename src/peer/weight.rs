@@ -36,9 +36,6 @@ impl Request {
     /// Returns the single region whose lock the request needs. Returns `None` for forwarded commands, which take their own locks.
     pub(crate) fn region(&self) -> Option<Region> {
         match self {
-            Request::Delta(
-                DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
-            ) => Some(delta.region),
             Request::Sync(
                 SyncRequest::Row { region, .. }
                 | SyncRequest::Leaves { region, .. }
@@ -52,7 +49,7 @@ impl Request {
                 | SyncRequest::Snapshot(region)
                 | SyncRequest::Incarnation(region),
             ) => Some(*region),
-            _ => None,
+            request => request.delta().map(|delta| delta.region),
         }
     }
 

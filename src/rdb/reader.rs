@@ -12,15 +12,15 @@ pub(super) const KEY_METADATA: u8 = 243;
 /// Valkey uses opcode 243 for slot imports, where Redis uses it for key metadata.
 const SLOT_IMPORT: u8 = 243;
 const SLOT_INFO: u8 = 244;
-const FUNCTION: u8 = 245;
+pub(super) const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
 const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
-const AUX: u8 = 250;
+pub(super) const AUX: u8 = 250;
 const RESIZE: u8 = 251;
-const EXPIRY_MS: u8 = 252;
+pub(super) const EXPIRY_MS: u8 = 252;
 const EXPIRY_SECONDS: u8 = 253;
-const SELECT: u8 = 254;
+pub(super) const SELECT: u8 = 254;
 const END: u8 = 255;
 
 /// Long strings are read in chunks of this many bytes.

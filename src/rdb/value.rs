@@ -2,6 +2,8 @@
 
 use std::io::Read;
 
+use bytes::Bytes;
+
 use super::input::{Input, Text};
 use super::packed::{Encoding, Packed};
 use super::stream::Stream;
@@ -209,36 +211,18 @@ fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, RdbErr
                 255 => Some(f64::NEG_INFINITY),
                 length => parse_loose_f64(&input.bytes(length.into())?),
             };
-            Item::Scored {
-                member,
-                score: valid_score(score)?,
-            }
+            scored(member, score)?
         }
-        Shape::BinaryScore => Item::Scored {
-            member: input.string()?,
-            score: valid_score(Some(f64::from_le_bytes(input.array()?)))?,
-        },
-        Shape::Field => Item::Field {
-            name: input.string()?,
-            value: input.string()?,
-            expires: None,
-        },
+        Shape::BinaryScore => scored(input.string()?, Some(f64::from_le_bytes(input.array()?)))?,
+        Shape::Field => field(input.string()?, input.string()?, None),
         Shape::ExpiryThenField { base } => {
             let expires = input
                 .length()?
                 .checked_sub(1)
                 .map(|after| base.saturating_add(after));
-            Item::Field {
-                name: input.string()?,
-                value: input.string()?,
-                expires,
-            }
+            field(input.string()?, input.string()?, expires)
         }
-        Shape::FieldThenExpiry => Item::Field {
-            name: input.string()?,
-            value: input.string()?,
-            expires: input.time()?,
-        },
+        Shape::FieldThenExpiry => field(input.string()?, input.string()?, input.time()?),
     })
 }
 
@@ -246,25 +230,28 @@ fn packed_item(packed: &mut Packed, shape: Shape) -> Result<Item, RdbError> {
     let first = packed.element()?;
     Ok(match shape {
         Shape::Element => Item::Element(first),
-        Shape::TextScore | Shape::BinaryScore => Item::Scored {
-            member: first,
-            score: valid_score(parse_loose_f64(&packed.element()?))?,
-        },
-        Shape::Field => Item::Field {
-            name: first,
-            value: packed.element()?,
-            expires: None,
-        },
-        Shape::ExpiryThenField { .. } | Shape::FieldThenExpiry => Item::Field {
-            name: first,
-            value: packed.element()?,
-            expires: Some(packed.natural()?).filter(|at| *at > 0),
-        },
+        Shape::TextScore | Shape::BinaryScore => {
+            scored(first, parse_loose_f64(&packed.element()?))?
+        }
+        Shape::Field => field(first, packed.element()?, None),
+        Shape::ExpiryThenField { .. } | Shape::FieldThenExpiry => {
+            let (value, at) = (packed.element()?, packed.natural()?);
+            field(first, value, (at > 0).then_some(at))
+        }
     })
 }
 
-fn valid_score(score: Option<f64>) -> Result<f64, RdbError> {
-    score
-        .filter(|score| !score.is_nan())
-        .ok_or(RdbError::Damaged("score"))
+fn field(name: Bytes, value: Bytes, expires: Option<u64>) -> Item {
+    Item::Field {
+        name,
+        value,
+        expires,
+    }
+}
+
+fn scored(member: Bytes, score: Option<f64>) -> Result<Item, RdbError> {
+    match score {
+        Some(score) if !score.is_nan() => Ok(Item::Scored { member, score }),
+        _ => Err(RdbError::Damaged("score")),
+    }
 }

@@ -12,6 +12,7 @@ use bytes::{BufMut, Bytes};
 pub(crate) use self::stream::{
     ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter,
 };
+use super::reader::{AUX, EXPIRY_MS, FUNCTION, SELECT};
 use crate::base::crc64::crc64;
 use crate::base::kind::Kind;
 
@@ -23,10 +24,6 @@ const SORTED_SET: u8 = 5;
 const VALKEY_EXPIRING_HASH: u8 = 22;
 const EXPIRING_HASH: u8 = 24;
 
-const FUNCTION: u8 = 245;
-const AUX: u8 = 250;
-const EXPIRY_MS: u8 = 252;
-const SELECT_DB: u8 = 254;
 /// The last record of a file. The checksum follows it.
 pub(crate) const END: u8 = 255;
 
@@ -288,7 +285,7 @@ pub(crate) fn put_library(out: &mut Vec<u8>, code: &[u8]) {
 
 /// Appends the database of the keys that follow.
 pub(crate) fn put_database(out: &mut Vec<u8>, db: u8) {
-    out.push(SELECT_DB);
+    out.push(SELECT);
     put_length(out, db.into());
 }
 

@@ -256,11 +256,9 @@ impl Inner {
     fn add(&mut self, owner: NodeId, number: u64, ms: u64, bytes: usize, partition: Partition) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes = self.bytes.saturating_add(bytes.into());
-        self.partitions
-            .iter_mut()
-            .skip(usize::from(partition.0))
-            .take(1)
-            .for_each(|count| *count += 1);
+        if let Some(count) = self.partitions.get_mut(usize::from(partition.0)) {
+            *count += 1;
+        }
         let queue = self.owners.entry(owner).or_default();
         // Hint sequence numbers must ascend, because delivery resumes after the last number that it read.
         check!(
@@ -297,11 +295,9 @@ impl Inner {
         let bytes = u64::from(entry.bytes);
         let partition = usize::from(entry.partition.0);
         self.bytes = self.bytes.saturating_sub(bytes);
-        self.partitions
-            .iter_mut()
-            .skip(partition)
-            .take(1)
-            .for_each(|count| *count = count.saturating_sub(1));
+        if let Some(count) = self.partitions.get_mut(partition) {
+            *count = count.saturating_sub(1);
+        }
         queue.stats.count = queue.stats.count.saturating_sub(1);
         queue.stats.bytes = queue.stats.bytes.saturating_sub(bytes);
         while queue.entries.front().is_some_and(|entry| entry.gone) {

@@ -240,11 +240,7 @@ impl Reply {
             tag::MAP => Reply::Map(read_pairs(reader, depth)?),
             tag::PAIRS => Reply::Pairs(read_pairs(reader, depth)?),
             tag::NAMED => Reply::Named(read_pairs(reader, depth)?),
-            tag::NOT_YET => Reply::NotYet(
-                (0..reader.count()?)
-                    .map(|_| reader.bytes())
-                    .collect::<Decoded<_>>()?,
-            ),
+            tag::NOT_YET => Reply::NotYet(reader.list(Reader::bytes)?),
             _ => return Err(DecodeError::Unknown("reply tag")),
         })
     }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::wait_group::{WaitGroup, WaitToken};
 use crate::storage::{
-    Batch, Blobs, Damage, Durability, Fingerprint, Frozen, Scroll, Space, Staged, Store,
-    StoreError, StoreUsage, Visitor,
+    Batch, Blobs, Damage, Durability, Fingerprint, Frozen, RangeResult, Scroll, Space, Staged,
+    Store, StoreError, StoreUsage, Visitor,
 };
 
 /// The reference to the store that the calls in progress share. The token is dropped after the reference.
@@ -76,23 +76,11 @@ impl Store for ClosableStore {
         self.with(|store| store.visit(space, from, to, visit))
     }
 
-    fn range(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.with(|store| store.range(space, from, to, limit))
     }
 
-    fn range_back(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.with(|store| store.range_back(space, from, to, limit))
     }
 

@@ -18,8 +18,8 @@ use crate::causality::Cell;
 use crate::env::Env;
 use crate::storage::memory::DiskImage;
 use crate::storage::{
-    Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, Space, Store,
-    StoreError, StoreUsage, SyncPolicy, Visitor,
+    Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, RangeResult, Space,
+    Store, StoreError, StoreUsage, SyncPolicy, Visitor,
 };
 
 /// The number of snapshots that a disk keeps for rollbacks.
@@ -179,13 +179,7 @@ impl Store for SimDisk {
         self.rows.visit(space, from, to, visit)
     }
 
-    fn range(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.range(space, from, to, limit)?;
         if self.plant == Some(Plant::RowsSoughtFromTheFirst) {
             for count in 1..rows.len() {
@@ -198,13 +192,7 @@ impl Store for SimDisk {
         Ok(rows)
     }
 
-    fn range_back(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.range_back(space, from, to, limit)?;
         self.note_read(rows.len());
         Ok(rows)

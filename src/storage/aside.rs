@@ -10,12 +10,12 @@
 //! all nodes. The request is durable before the first file moves, so the next open completes a move that a crash interrupted.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
 
-use super::format::{STORE_FILES, replace_file, sync_dir};
+use super::format::{STORE_FILES, replace_file, sync_dir, unless_absent};
 use super::{Batch, Change, segment};
 use crate::metrics;
 
@@ -114,11 +114,4 @@ fn stores(dir: &Path) -> io::Result<Vec<u64>> {
 
 fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(ASIDE).join(format!("{PREFIX}{number}"))
-}
-
-fn unless_absent(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }

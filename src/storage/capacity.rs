@@ -28,11 +28,6 @@ impl DiskCapacity {
             .ancestors()
             .find(|path| path.exists())
             .unwrap_or(Path::new("."));
-        let there = if there.as_os_str().is_empty() {
-            Path::new(".")
-        } else {
-            there
-        };
         let stat = rustix::fs::statvfs(there)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         Ok(DiskCapacity {

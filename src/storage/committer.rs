@@ -404,9 +404,7 @@ impl Committer {
         &self,
         fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
     ) -> Result<Ticket, StoreError> {
-        if let Some(error) = self.0.failure.get() {
-            return Err(error.clone());
-        }
+        self.failed().map_or(Ok(()), Err)?;
         let mut queue = self.0.queue.lock();
         let (ticket, added, waker) = queue.add(fill)?;
         self.0.last.fetch_max(ticket.0, Ordering::SeqCst);

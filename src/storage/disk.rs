@@ -45,7 +45,7 @@ use super::tables::Tables;
 use super::wal::{self, Recovered, Sealed, Wal, Writer};
 use super::{
     Batch, Blobs, Change, Damage, Durability, FileCheck, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY,
-    Scroll, Space, Staged, Store, StoreError, StoreUsage, Visitor, aside,
+    RangeResult, Scroll, Space, Staged, Store, StoreError, StoreUsage, Visitor, aside,
 };
 use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
@@ -89,15 +89,9 @@ impl DiskStore {
     /// Opens the data directory at `path`, creating it if necessary.
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let mut store = DiskStore::open_without_threads(path, options, boot_id())?;
-        store
-            .spawn("redynamo-carry", Shared::flush_loop)
-            .map_err(OpenError::io(path))?;
-        store
-            .spawn("redynamo-merge", Shared::merge)
-            .map_err(OpenError::io(path))?;
-        store
-            .spawn("redynamo-sort", Shared::sort_loop)
-            .map_err(OpenError::io(path))?;
+        store.spawn("redynamo-carry", Shared::flush_loop)?;
+        store.spawn("redynamo-merge", Shared::merge)?;
+        store.spawn("redynamo-sort", Shared::sort_loop)?;
         if aside::exists(path).map_err(OpenError::io(path))? {
             store.begin_refill()?;
         }
@@ -172,13 +166,12 @@ impl DiskStore {
         }
     }
 
-    fn spawn(&mut self, name: &str, body: fn(&Shared)) -> io::Result<()> {
+    fn spawn(&mut self, name: &str, body: fn(&Shared)) -> Result<(), OpenError> {
         let shared = self.shared.clone();
-        self.threads.push(
-            thread::Builder::new()
-                .name(name.to_owned())
-                .spawn(move || body(&shared))?,
-        );
+        let thread = thread::Builder::new().name(name.to_owned());
+        let thread = thread.spawn(move || body(&shared));
+        self.threads
+            .push(thread.map_err(OpenError::io(self.dir.path()))?);
         Ok(())
     }
 }
@@ -208,23 +201,11 @@ impl Store for DiskStore {
         Ok(())
     }
 
-    fn range(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.shared.merged(space, from, to).take(limit).collect()
     }
 
-    fn range_back(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.shared
             .merged_back(space, from, to)
             .take(limit)
@@ -597,13 +578,7 @@ impl Shared {
     /// never fill up.
     fn seal_what_removes_much(&self) {
         let removes_much = Space::ALL.into_iter().any(|space| {
-            let (rows, count) = {
-                let layers = self.sorted();
-                (
-                    layers.active.range(space, b"", b""),
-                    layers.active.rows(space),
-                )
-            };
+            let (rows, count) = self.active_rows(space);
             let replaced = self.tables.replaced_by(space, rows, count);
             replaced > 0
                 && self
@@ -620,13 +595,7 @@ impl Shared {
     /// Seals the active segment early if its memtable is mostly tombstones. Deleted rows hold memory until a flush, which an idle
     /// node would otherwise never reach.
     fn seal_what_was_removed(&self) {
-        let (rows, count) = {
-            let layers = self.sorted();
-            (
-                layers.active.range(Space::Data, b"", b""),
-                layers.active.rows(Space::Data),
-            )
-        };
+        let (rows, count) = self.active_rows(Space::Data);
         let removed = if count < MANY_REMOVED {
             0
         } else {
@@ -637,6 +606,12 @@ impl Shared {
             // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.seal(&mut writer);
         }
+    }
+
+    /// Returns the rows of `space` in the active memtable, and their number.
+    fn active_rows(&self, space: Space) -> (Rows, usize) {
+        let active = &self.sorted().active;
+        (active.range(space, b"", b""), active.rows(space))
     }
 
     /// Returns the free and total disk space, or unlimited space if the query fails.

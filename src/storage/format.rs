@@ -319,8 +319,7 @@ impl DataDir {
         // Sync the directory's entry in its parent. Ignore permission errors, as above a mount point: this process cannot have
         // created the entry there.
         if let Some(parent) = self.path.parent().filter(|p| !p.as_os_str().is_empty()) {
-            sync_dir(parent)
-                .or_else(ignore_permission)
+            ignoring(io::ErrorKind::PermissionDenied, sync_dir(parent))
                 .map_err(OpenError::io(parent))?;
         }
         Ok(())
@@ -497,12 +496,16 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-fn ignore_permission(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::PermissionDenied {
-        Ok(())
-    } else {
-        Err(error)
+/// Treats an error of this kind as success.
+fn ignoring(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == kind => Ok(()),
+        other => other,
     }
+}
+
+pub(super) fn unless_absent(result: io::Result<()>) -> io::Result<()> {
+    ignoring(io::ErrorKind::NotFound, result)
 }
 
 fn exists(path: &Path) -> Result<bool, OpenError> {
@@ -510,17 +513,11 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
 }
 
 fn remove_file(path: &Path) -> Result<(), OpenError> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::io(path)(e)),
-        _ => Ok(()),
-    }
+    unless_absent(fs::remove_file(path)).map_err(OpenError::io(path))
 }
 
 fn remove_dir(path: &Path) -> Result<(), OpenError> {
-    match fs::remove_dir_all(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::io(path)(e)),
-        _ => Ok(()),
-    }
+    unless_absent(fs::remove_dir_all(path)).map_err(OpenError::io(path))
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
-    Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, Space, Store, StoreError,
-    StoreUsage, Visitor,
+    Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, RangeResult, Space, Store,
+    StoreError, StoreUsage, Visitor,
 };
 
 /// A [`Store`] in memory into which tests can inject disk faults.
@@ -201,6 +201,16 @@ impl MemoryStore {
         }
         Ok(())
     }
+
+    fn copy<'a>(
+        &self,
+        space: Space,
+        rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+    ) -> RangeResult {
+        let rows = rows.map(|(key, value)| (key.clone(), value.clone()));
+        rows.map(|row| self.refuse_rotten(space, &row.0).map(|()| row))
+            .collect()
+    }
 }
 
 impl Store for MemoryStore {
@@ -226,38 +236,16 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn range(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let rows = self.rows.read();
-        let found = between(&rows, space, from, to).take(limit);
-        found
-            .map(|(key, value)| {
-                self.refuse_rotten(space, key)
-                    .map(|()| (key.clone(), value.clone()))
-            })
-            .collect()
+    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
+        self.copy(
+            space,
+            between(&self.rows.read(), space, from, to).take(limit),
+        )
     }
 
-    fn range_back(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = self.rows.read();
-        let found = between(&rows, space, from, to).rev().take(limit);
-        found
-            .map(|(key, value)| {
-                self.refuse_rotten(space, key)
-                    .map(|()| (key.clone(), value.clone()))
-            })
-            .collect()
+        self.copy(space, between(&rows, space, from, to).rev().take(limit))
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {

@@ -96,9 +96,7 @@ impl Row {
 impl Memtable {
     /// Inserts a row or tombstone.
     pub(crate) fn put(&mut self, space: Space, row: Row) {
-        if let Some(index) = self.spaces.get_mut(space as usize) {
-            index.put(row);
-        }
+        self.spaces[space as usize].put(row);
     }
 
     /// Inserts rows or tombstones in order. Prefetches their leaves in batches, since parallel memory loads cost little more than
@@ -121,7 +119,7 @@ impl Memtable {
     /// Returns whether the first and last row belong in the same leaf, in which case prefetching is unnecessary.
     fn lie_together(&self, rows: &[(Space, Row)]) -> bool {
         let leaf =
-            |(space, row): &(Space, Row)| self.index(*space)?.leaf(row.key()).map(Arc::as_ptr);
+            |(space, row): &(Space, Row)| self.index(*space).leaf(row.key()).map(Arc::as_ptr);
         rows.len() < 2
             || rows
                 .first()
@@ -132,7 +130,7 @@ impl Memtable {
     fn look_at(&self, rows: &[(Space, Row)]) {
         let leaves: SmallVec<[(&Arc<Leaf>, &Row); AT_ONCE]> = rows
             .iter()
-            .filter_map(|(space, row)| Some((self.index(*space)?.leaf(row.key())?, row)))
+            .filter_map(|(space, row)| Some((self.index(*space).leaf(row.key())?, row)))
             .collect();
         // Also prefetch the reference count, which is on a separate cache line.
         black_box(leaves.iter().fold(0, |seen, (leaf, _)| {
@@ -147,13 +145,12 @@ impl Memtable {
 
     /// Looks up a row or tombstone. `None` means that older memtables or the tables must be searched.
     pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
-        self.index(space)?.get(key)
+        self.index(space).get(key)
     }
 
     /// Returns a snapshot of the rows in `[from, to)`. An empty `to` means no upper bound.
     pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
-        self.index(space)
-            .map_or_else(Rows::default, |index| index.range(from, to))
+        self.index(space).range(from, to)
     }
 
     /// Returns a snapshot of one keyspace.
@@ -165,11 +162,11 @@ impl Memtable {
 
     /// Returns the number of entries in a keyspace.
     pub(crate) fn rows(&self, space: Space) -> usize {
-        self.index(space).map_or(0, |index| index.rows)
+        self.index(space).rows
     }
 
-    fn index(&self, space: Space) -> Option<&Index> {
-        self.spaces.get(space as usize)
+    fn index(&self, space: Space) -> &Index {
+        &self.spaces[space as usize]
     }
 }
 

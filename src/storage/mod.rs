@@ -238,22 +238,10 @@ pub trait Store: Send + Sync + 'static {
     ) -> Result<(), StoreError>;
 
     /// Returns up to `limit` rows of `[from, to)` in key order. An empty `to` means no upper bound.
-    fn range(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult;
 
     /// Returns the last `limit` rows of `[from, to)` in descending order.
-    fn range_back(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult;
 
     /// Iterates over a snapshot of `[from, to)`. The iterator pins its data on disk until it is dropped.
     fn scroll(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
@@ -350,7 +338,7 @@ pub trait Frozen: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns the rows of `[from, to)` in key order.
-    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult;
 }
 
 impl Frozen for BTreeMap<Bytes, Bytes> {
@@ -358,7 +346,7 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
         Ok(BTreeMap::get(self, key).cloned())
     }
 
-    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
         let rows = BTreeMap::range(self, Bytes::copy_from_slice(from)..);
         let rows = rows.take_while(|(key, _)| key[..] < *to);
         Ok(rows.map(|(key, raw)| (key.clone(), raw.clone())).collect())
@@ -367,6 +355,9 @@ impl Frozen for BTreeMap<Bytes, Bytes> {
 
 /// A lazy iterator over sorted rows.
 pub type Scroll = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
+
+/// The rows of a range as (key, value), or the error that ended the read.
+pub type RangeResult = Result<Vec<(Bytes, Bytes)>, StoreError>;
 
 /// The callback of [`Store::visit`], which receives a key and a value.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;

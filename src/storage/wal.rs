@@ -38,7 +38,7 @@ use super::damage::is_loss;
 use super::file_check::BadFile;
 use super::format::{OpenError, sync_dir};
 use super::memtable::Memtable;
-use super::segment::{self, Frame, HEADER_BYTES, Header};
+use super::segment::{self, HEADER_BYTES, Header};
 use super::staged;
 use crate::metrics;
 
@@ -309,7 +309,7 @@ impl Segment {
 }
 
 /// The result of WAL recovery.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Recovered {
     /// The non-empty unflushed segments, oldest first.
     pub(crate) sealed: Vec<Sealed>,
@@ -331,13 +331,8 @@ impl Recovered {
     /// The empty result for a new write-ahead log.
     pub(crate) fn none() -> Recovered {
         Recovered {
-            sealed: Vec::new(),
-            last: 0,
             next_number: 1,
-            obsolete: Vec::new(),
-            flushed: false,
-            has_lost_end: false,
-            notice: None,
+            ..Recovered::default()
         }
     }
 
@@ -512,27 +507,15 @@ fn judge(
     gap: Gap,
     boot: u128,
 ) -> Result<Option<String>, OpenError> {
-    let behind = segments
-        .iter()
-        .enumerate()
-        .skip(gap.segment)
-        .flat_map(|(index, found)| {
-            frames_behind(
-                found,
-                if index == gap.segment {
-                    gap.at
-                } else {
-                    HEADER_BYTES
-                },
-            )
-        });
-    let (frames, synced) = behind.fold((0u64, 0), |(count, synced), frame| {
-        (count + 1, frame.synced.max(synced))
-    });
-    if frames == 0 {
-        return Ok(None);
+    let (mut frames, mut synced, mut at) = (0u64, 0, gap.at);
+    for found in segments.iter().skip(gap.segment) {
+        while let Some((begin, frame)) = segment::find_frame(&found.raw, at, found.header.salt) {
+            at = begin.saturating_add(frame.len);
+            (frames, synced) = (frames + 1, frame.synced.max(synced));
+        }
+        at = HEADER_BYTES;
     }
-    let Some(found) = segments.get(gap.segment) else {
+    let Some(found) = segments.get(gap.segment).filter(|_| frames > 0) else {
         return Ok(None);
     };
     let name = name_of(found.header.number);
@@ -548,15 +531,6 @@ fn judge(
     Ok(Some(format!(
         "{name} of the journal ends at byte {at}: {frames} writes after that point had not been synced when the machine stopped"
     )))
-}
-
-/// Returns every valid frame from offset `at` on.
-fn frames_behind(found: &Found, mut at: usize) -> impl Iterator<Item = Frame> {
-    std::iter::from_fn(move || {
-        let (begin, frame) = segment::find_frame(&found.raw, at, found.header.salt)?;
-        at = begin.saturating_add(frame.len);
-        Some(frame)
-    })
 }
 
 /// Truncates the WAL at a gap. Works from the end, so that recovery finds the same gap after an interruption.

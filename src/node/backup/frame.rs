@@ -199,16 +199,9 @@ impl Frame {
                     },
                 )
             }
-            USERS => {
-                let records = (0..reader.count()?).map(|_| UserRecord::read(&mut reader));
-                Frame::Users(records.collect::<Decoded<_>>()?)
-            }
+            USERS => Frame::Users(reader.list(UserRecord::read)?),
             PART => Frame::Part(reader.bytes()?),
-            ROWS => {
-                let rows =
-                    (0..reader.count()?).map(|_| Ok((reader.bytes()?, Cell::read(&mut reader)?)));
-                Frame::Rows(rows.collect::<Decoded<_>>()?)
-            }
+            ROWS => Frame::Rows(reader.list(|it| Ok((it.bytes()?, Cell::read(it)?)))?),
             _ => return Err(DecodeError::Unknown("frame of a backup")),
         };
         reader.finish()?;

@@ -236,19 +236,16 @@ fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
         if version >= RdbVersion::Redis72 {
             out.put_i64_le(consumer.active_ms.map_or(-1, u64::cast_signed));
         }
-        put_length(out, consumer.pending.len() as u64);
-        consumer
-            .pending
-            .iter()
-            .for_each(|delivery| out.put_u128(delivery.id));
+        put_delivery_ids(out, &consumer.pending);
     }
     if version == RdbVersion::Redis88 {
-        put_length(out, group.released.len() as u64);
-        group
-            .released
-            .iter()
-            .for_each(|delivery| out.put_u128(delivery.id));
+        put_delivery_ids(out, &group.released);
     }
+}
+
+fn put_delivery_ids(out: &mut Vec<u8>, deliveries: &[Delivery]) {
+    put_length(out, deliveries.len() as u64);
+    deliveries.iter().for_each(|it| out.put_u128(it.id));
 }
 
 fn put_producers(out: &mut Vec<u8>, state: &StreamState) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BufMut;
 
 use super::CheckpointState;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_i128, put_signed, put_varint};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::causality::{Cell, Stamp};
 use crate::replica::data_size::DataSize;
 use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, end_of};
@@ -115,7 +115,7 @@ impl EntryWriter<'_> {
     fn deadline_sum(&mut self, keys: i64, ms: i128) {
         self.0.push(DEADLINE_SUM);
         put_signed(self.0, keys);
-        put_i128(self.0, ms);
+        self.0.put_i128(ms);
     }
 
     fn deadline(&mut self, leaf: usize, ms: u64) {

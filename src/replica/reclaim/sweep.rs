@@ -116,8 +116,7 @@ impl Reclaimer<'_> {
             return Ok(false);
         };
         summary.part_mut(Kind::Hash).next_end = first.unwrap_or(u64::MAX);
-        let mut after = Cell::clone(&before);
-        after.set_summary(Some(Box::new(summary)));
+        let after = before.with_summary(summary);
         self.apply_path
             .move_deadline(&mut state, &head, token, (&before, after))?;
         Ok(false)
@@ -275,8 +274,7 @@ impl Reclaimer<'_> {
             hidden: None,
             ..summary.clone()
         };
-        let mut after = Cell::clone(&before);
-        after.set_summary(Some(Box::new(summary)));
+        let after = before.with_summary(summary);
         self.apply_path.store_head(&mut state, head, after)
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::in_flight::Pull;
+use super::in_flight::SyncsInFlight;
 use super::proof::DueRows;
 use super::region_snapshot::Snapshot;
 use crate::base::id::Region;
@@ -37,45 +37,34 @@ impl Replica {
 }
 
 impl Pulling {
-    /// Calls `read` with this pull's state. Returns `None` if the region was dropped meanwhile.
-    fn with<T>(&self, read: impl FnOnce(&Pull) -> T) -> Option<T> {
-        self.replica
-            .regions
-            .lock(self.region)
-            .syncs_in_flight
-            .of(&self.peer)
-            .map(read)
+    fn with<T>(&self, work: impl FnOnce(&mut SyncsInFlight) -> T) -> T {
+        work(&mut self.replica.regions.lock(self.region).syncs_in_flight)
     }
 
     /// Records that the sync missed none of the peer's versions, which is required before the peer's clock is merged.
     pub fn note_proven(&self) {
-        let mut state = self.replica.regions.lock(self.region);
-        state.syncs_in_flight.note_proven(&self.peer);
+        self.with(|syncs| syncs.note_proven(&self.peer));
     }
 
     /// Returns whether any row must be compared again.
     pub(crate) fn is_doubtful(&self) -> bool {
-        self.replica
-            .regions
-            .lock(self.region)
-            .syncs_in_flight
-            .has_doubts(&self.peer)
+        self.with(|syncs| syncs.has_doubts(&self.peer))
     }
 
     /// Returns and clears the set of rows that this pull must compare with the peer's again. Returns `None` if there were too
     /// many to track.
     pub(crate) fn take_doubtful(&self) -> Option<BTreeSet<Bytes>> {
-        let mut state = self.replica.regions.lock(self.region);
-        state.syncs_in_flight.take_doubtful(&self.peer)
+        self.with(|syncs| syncs.take_doubtful(&self.peer))
     }
 
     /// Returns the dots that must be checked with the peer to prove that this sync lost no version: those that only the peer had
     /// seen at the start, and those that the sync deleted because the peer appeared not to hold them.
     pub fn due(&self) -> Clock {
-        self.with(|pull| {
+        self.with(|syncs| {
+            let pull = syncs.of(&self.peer)?;
             let mut due = pull.peer.clock.without(&pull.had);
             due.join(&pull.dropped);
-            due
+            Some(due)
         })
         .unwrap_or_default()
     }
@@ -123,10 +112,6 @@ impl Pulling {
 
 impl Drop for Pulling {
     fn drop(&mut self) {
-        self.replica
-            .regions
-            .lock(self.region)
-            .syncs_in_flight
-            .end(&self.peer);
+        self.with(|syncs| syncs.end(&self.peer));
     }
 }

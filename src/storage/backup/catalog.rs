@@ -190,17 +190,11 @@ impl CatalogEntry {
     }
 
     pub fn decode(reader: &mut Reader) -> Decoded<CatalogEntry> {
-        let name = reader.text()?;
-        let files = (0..reader.count()?)
-            .map(|_| reader.text())
-            .collect::<Decoded<_>>()?;
-        let manifests = (0..reader.count()?)
-            .map(|_| Manifest::decode(&reader.bytes()?).ok_or(DecodeError::Invalid("manifest")))
-            .collect::<Decoded<_>>()?;
+        let invalid = DecodeError::Invalid("manifest");
         Ok(CatalogEntry {
-            name,
-            files,
-            manifests,
+            name: reader.text()?,
+            files: reader.list(Reader::text)?,
+            manifests: reader.list(|it| Manifest::decode(&it.bytes()?).ok_or(invalid))?,
         })
     }
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::super::capacity::DiskCapacity;
-use super::super::format::sync_dir;
+use super::super::format::{sync_dir, unless_absent};
 use super::{Location, Upload};
 
 #[derive(Debug, Clone)]
@@ -83,11 +83,7 @@ impl Location for BackupDirectory {
 
     fn remove(&self, backup: &str, file: &str) -> io::Result<()> {
         let directory = self.root.join(backup);
-        if let Err(error) = fs::remove_file(directory.join(file))
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(error);
-        }
+        unless_absent(fs::remove_file(directory.join(file)))?;
         // Removing the directory fails harmlessly while it contains other files.
         let _ = fs::remove_dir(directory);
         Ok(())

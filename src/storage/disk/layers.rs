@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
 use crate::storage::wal::Sealed;
-use crate::storage::{Frozen, Space, StoreError};
+use crate::storage::{Frozen, RangeResult, Space, StoreError};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {
@@ -29,11 +29,12 @@ pub(super) struct FrozenLayers {
 
 impl FrozenLayers {
     pub(crate) fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
-        let sealed = layers.sealed.iter().rev().map(|sealed| &*sealed.memtable);
-        let memtables = std::iter::once(&layers.active).chain(sealed);
         FrozenLayers {
             space,
-            memtables: memtables.map(|rows| rows.copy_of(space)).collect(),
+            memtables: layers
+                .newest_first()
+                .map(|rows| rows.copy_of(space))
+                .collect(),
             tables,
         }
     }
@@ -48,7 +49,7 @@ impl Frozen for FrozenLayers {
         }
     }
 
-    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
         let memtables = self.memtables.iter();
         let layers = memtables.map(|rows| rows.range(self.space, from, to));
         Merged::new(layers.collect(), self.tables.rows(from, to)).collect()
@@ -58,25 +59,19 @@ impl Frozen for FrozenLayers {
 impl Layers {
     /// Looks up a row in the memtables. Returns `Some(None)` for a tombstone.
     pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        let sealed = || {
-            self.sealed
-                .iter()
-                .rev()
-                .find_map(|sealed| sealed.memtable.get(space, key))
-        };
-        self.active
-            .get(space, key)
-            .or_else(sealed)
-            .map(|row| row.value())
+        let row = self.newest_first().find_map(|rows| rows.get(space, key));
+        row.map(|row| row.value())
     }
 
     /// Returns an iterator over the range for each memtable, newest first.
     pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
+        let ranges = self.newest_first().map(|rows| rows.range(space, from, to));
+        ranges.collect()
+    }
+
+    fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
-        std::iter::once(&self.active)
-            .chain(sealed)
-            .map(|memtable| memtable.range(space, from, to))
-            .collect()
+        std::iter::once(&self.active).chain(sealed)
     }
 }
 
