@@ -56,7 +56,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::sync::Notify;
 
 use self::blocking::waiting::Waiters;
 use self::large::long_replies::LongReplies;
@@ -162,8 +161,6 @@ pub enum Started {
 /// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
 pub struct Coordinator {
     core: Arc<CoordinatorCore>,
-    /// Notified when slots move to other nodes.
-    slots_moved: Arc<Notify>,
     peer_latencies: Arc<PeerLatencies>,
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: Uptimes,
@@ -289,7 +286,6 @@ impl Coordinator {
         );
         Coordinator {
             steps,
-            slots_moved: Arc::default(),
             uptimes: Uptimes::default(),
             libraries: Libraries::default(),
             waiters,
@@ -336,10 +332,6 @@ impl Coordinator {
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
         )
-    }
-
-    pub(crate) fn slots_moved(&self) -> &Arc<Notify> {
-        &self.slots_moved
     }
 
     pub(crate) fn peer_latencies(&self) -> &Arc<PeerLatencies> {

@@ -221,6 +221,7 @@ impl Connection {
         limits.set_pending(self.session.id, !self.trusted);
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
+        self.server.clients.note_change();
         loop {
             // Requests that were buffered during a blocking command are served before more input is read.
             let waited = match self.waits.take() {
@@ -275,6 +276,7 @@ impl Connection {
         self.send_all(stream).await?;
         self.session.closing = false;
         self.client.state.lock().session = self.session.clone();
+        self.server.clients.note_change();
         self.server
             .serve_follower(&self.client, &self.session, stream)
             .await;
@@ -660,6 +662,7 @@ impl Connection {
         if changed || options(seen) != options(own) {
             state.session = own.clone();
         }
+        self.server.clients.note_change();
     }
 }
 

@@ -57,6 +57,7 @@ impl Connection {
         let metered = self.server.key_costs.begin([task.call()]);
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);
+        self.server.clients.note_change();
         let server = self.server.clone();
         let mut tracked = Vec::new();
         if let Some(tracking) = &self.session.tracking {
